@@ -48,7 +48,7 @@ from kvclient.recipes.locks import AsyncElection, AsyncLeaderObserver, AsyncLead
 from kvclient.recipes.mirror import AsyncMirror, MirrorSnapshot
 from kvclient.recipes.schedules import Schedule
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, FailedJob, QueueStats
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, JobInfo, QueueStats, StopSignal
 
 __all__ = [
     "Alarm",
@@ -87,11 +87,11 @@ __all__ = [
     "EndpointHash",
     "EndpointStatus",
     "Event",
-    "FailedJob",
     "Group",
     "GroupMember",
     "GroupWatch",
     "Job",
+    "JobInfo",
     "KeyValue",
     "LeaderObserver",
     "Leadership",
@@ -116,6 +116,7 @@ __all__ = [
     "Rollback",
     "Schedule",
     "Semaphore",
+    "StopSignal",
     "Transaction",
     "TxnResult",
     "Watch",

@@ -41,7 +41,8 @@ _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     "/etcdserverpb.KV/Compact": (rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse),
     "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
     "/kvstore.queue.v1.Queue/QueueStats": (queue_pb2.QueueRequest, queue_pb2.QueueStatsResponse),
-    "/kvstore.queue.v1.Queue/QueueWait": (queue_pb2.QueueRequest, queue_pb2.QueueWaitResponse),
+    "/kvstore.queue.v1.Queue/QueueWait": (queue_pb2.QueueWaitRequest, queue_pb2.QueueWaitResponse),
+    "/kvstore.queue.v1.Queue/QueueList": (queue_pb2.QueueListRequest, queue_pb2.QueueListResponse),
     SESSION_PATH: (ClientBatch, ServerBatch),
 }
 """The request and response classes that are not named after their method."""
@@ -143,6 +144,7 @@ def all_methods(
         _method("/kvstore.history.v1.History/Usage", Policy.ROOT, history.usage),
         _method("/kvstore.queue.v1.Queue/QueueStats", Policy.USER, jobs.stats),
         _method("/kvstore.queue.v1.Queue/QueueWait", Policy.USER, jobs.wait),
+        _method("/kvstore.queue.v1.Queue/QueueList", Policy.USER, jobs.list_jobs),
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect

@@ -33,20 +33,21 @@ from kvstore.acceptor_log.types import RecoveredLog
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
-from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload, Slot
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload, Slot, Value
 from kvstore.recovery.integrity import check_pages, verify_rows
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
 from kvstore.replica.stopwatch import Downtime
-from kvstore.state.apply import decode_batch
+from kvstore.state.apply import decode_batch, is_obsolete
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
-from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
+from kvstore.state.errors import ObsoleteCommand, StateCorrupt, StateFailed, StateFormatError
 from kvstore.state.store import Store
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
+from kvstore.system.versions import QUEUES_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -362,6 +363,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
 
     Raises:
         SnapshotNeeded: If slots are missing between the state and the log.
+        StateFormatError: If a slot that is still to be applied needs an earlier release.
     """
     applied_end = Slot(store.applied_end)
     recovered = log.recover(from_slot=applied_end)
@@ -371,7 +373,10 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
     # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
-    if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
+    for slot, vote in sorted(recovered.accepted.items()):  # before any vote, so that the earlier release still starts
+        if _is_obsolete(vote.value):
+            raise StateFormatError(str(ObsoleteCommand(slot, revision=store.revision)))
+    if not _is_replayable(log, Slot(first_slot), applied_end):  # a restored backup, a replaced log, or an upgrade
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
     if first_slot == recovered.first_slot:
@@ -380,14 +385,23 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     return log.recover(from_slot=applied_end)
 
 
-def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
-    """Return whether a slot in [start, end) has no record. Peers cannot catch up from a log with a gap."""
+def _is_obsolete(value: Value) -> bool:
+    return isinstance(value, Payload) and is_obsolete(decode_batch(value.data))
+
+
+def _is_replayable(log: AcceptorLog, start: Slot, end: Slot) -> bool:
+    """Return whether peers can catch up on [start, end): each slot has a record, which this release can apply."""
     while start < end:
         page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
         if not page:
-            return True
+            return False
+        # Versions only rise, so a page that begins with a current batch is not decoded.
+        first = page[0].value
+        may_be_obsolete = not isinstance(first, Payload) or decode_batch(first.data).version < QUEUES_VERSION
+        if may_be_obsolete and any(_is_obsolete(entry.value) for entry in page):
+            return False
         start = Slot(page[-1].slot + 1)
-    return False
+    return True
 
 
 def _mark_decided(

@@ -23,7 +23,6 @@ from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.space import added_bytes, puts_bytes
 from kvstore.state.state_hash import StateHash
-from kvstore.system.versions import BOUNDED_QUEUES_VERSION
 
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
@@ -93,8 +92,8 @@ class AlarmTable(Alarms):
         if self._room_bytes is not None:
             self._room_bytes -= puts_bytes(keys, values)
 
-    def admit(self, entry: Entry, *, version: int) -> None:
-        """Charge a command to the quota, by the rules of a cluster version.
+    def admit(self, entry: Entry) -> None:
+        """Charge a command to the quota.
 
         Raises:
             CorruptCluster: If CORRUPT alarms block the command.
@@ -108,8 +107,7 @@ class AlarmTable(Alarms):
             voters = self._members.voters()
             if 2 * sum((voter, CORRUPT) in self.active for voter in voters) >= len(voters):
                 raise CorruptCluster
-        exempts_finish = not self.is_overdrawn or version < BOUNDED_QUEUES_VERSION
-        size_bytes = added_bytes(entry, self._index, exempts_finish=exempts_finish)
+        size_bytes = added_bytes(entry, self._index, exempts_finish=not self.is_overdrawn)
         if not size_bytes:
             return
         if NOSPACE in kinds or _DISK_NOSPACE in kinds:

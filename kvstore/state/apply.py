@@ -29,12 +29,13 @@ from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.draft import Draft
-from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
+from kvstore.state.errors import LeaseNotFound, ObsoleteCommand, RequestRejected, UnknownCommand
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.increment import execute_increment
+from kvstore.state.operations.queue import has_queue_step
 from kvstore.state.put_batch import split_entry
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (
@@ -60,11 +61,17 @@ from kvstore.state.txn import (
     plan_txn,
 )
 from kvstore.state.validation import check_delete_range, check_put, check_txn
+from kvstore.system.versions import QUEUES_VERSION
 
 
 def decode_batch(data: bytes) -> CommandBatch:
     """Decode the value of a slot."""
     return CommandBatch.FromString(data)
+
+
+def is_obsolete(batch: CommandBatch) -> bool:
+    """Return whether applying a batch may raise `ObsoleteCommand`."""
+    return batch.version < QUEUES_VERSION and any(has_queue_step(entry.txn) for entry in batch.entries)
 
 
 class Executor:
@@ -91,7 +98,8 @@ class Executor:
         self._limits = limits
         self._budget = budget
         # These describe the current batch; see `Draft`.
-        self.round = 0
+        self.now_ms = 0
+        self.resumed_ms = 0
         self.version = 0
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
@@ -109,11 +117,13 @@ class Executor:
         if cached is not None:
             yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
             return cached
+        if self.version < QUEUES_VERSION and has_queue_step(entry.txn):
+            raise ObsoleteCommand(slot, revision=self._keyspace.revision)
         result: CommandResult | EncodedTxnResponse
         try:
             if self._auth.is_enabled:
                 yield from self._auth.authorize(entry)
-            self._alarms.admit(entry, version=self.version)
+            self._alarms.admit(entry)
             result = yield from self._dispatch(slot, entry, command)
         except RequestRejected as error:
             result = Rejection.from_error(error)
@@ -253,9 +263,8 @@ class Executor:
         return Draft(
             self._keyspace,
             self._budget,
-            now_ms=self._stamps.time_ms,
-            round=self.round,
-            version=self.version,
+            now_ms=self.now_ms,
+            resumed_ms=self.resumed_ms,
             is_overdrawn=self._alarms.is_overdrawn,
         )
 

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
-from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 
 @dataclass(slots=True)
@@ -13,9 +12,8 @@ class Draft:
     """A view of the key space that collects writes. Each access is charged, and may raise `LimitExceeded`.
 
     Attributes:
-        now_ms: The Unix time of the batch.
-        round: The round of the leader that proposed the batch, or 0 if that is the only voter.
-        version: The cluster version whose rules apply to the batch.
+        now_ms: The time of the batch on the steady clock.
+        resumed_ms: When the latest outage that its leader knows of ended, or 0.
         is_overdrawn: Whether the store is at twice a quota, or nearly out of disk space.
         writes: The final value and lease of each written key, or None if it is deleted.
         keys: Those keys, in the order of their first write.
@@ -25,8 +23,7 @@ class Draft:
     keyspace: Keyspace
     budget: CostBudget
     now_ms: int = 0
-    round: int = 0
-    version: int = LATEST_CLUSTER_VERSION
+    resumed_ms: int = 0
     is_overdrawn: bool = False
     writes: dict[bytes, tuple[bytes, int] | None] = field(default_factory=dict)
     keys: list[bytes] = field(default_factory=list)

@@ -261,6 +261,17 @@ class UnknownCommand(Exception):
     """The log contains a command from a newer release. The replica must stop, or its state would diverge."""
 
 
+class ObsoleteCommand(UnknownCommand):
+    """The log contains a queue step whose rules this release no longer has."""
+
+    def __init__(self, slot: int, *, revision: int) -> None:
+        super().__init__(
+            f"slot {slot}, after revision {revision}, holds a queue step that only the earlier release that wrote it "
+            "can apply. For a data directory, start the cluster with that release, let every node catch up, stop them "
+            f"with SIGTERM, and upgrade again. For an archive, restore with --to {revision}, or with that release"
+        )
+
+
 class StateUnusable(Exception):
     """Base of the errors that concern the database rather than a request."""
 

@@ -1,7 +1,7 @@
 """Stamps: when each change of a key was made, and by whom.
 
 The time comes from the log: the leader writes it into each batch (see `kvstore.replica.cluster_clock`). It never
-decreases with the revision, so the revision for a time is found by bisection. The due times of jobs use it too.
+decreases with the revision, so the revision for a time is found by bisection.
 
 If most clocks were once far ahead, that rule alone would stop the time for years. A leader that finds so orders a
 *reset*. Rows never change, so the reset is recorded separately, and caps the times of all earlier rows on reading.

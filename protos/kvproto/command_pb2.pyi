@@ -29,7 +29,7 @@ class QuotaRoom(_message.Message):
     def __init__(self, member_id: _Optional[int] = ..., size_bytes: _Optional[int] = ..., is_overdrawn: bool = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "elapsed_ms", "decided_end", "start_id", "time_ms", "resets_time", "uptime_ms", "boot_id")
+    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "elapsed_ms", "decided_end", "start_id", "time_ms", "resets_time", "uptime_ms", "boot_id", "steady_ms", "since_outage_ms")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     BATCH_NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +41,8 @@ class Origin(_message.Message):
     RESETS_TIME_FIELD_NUMBER: _ClassVar[int]
     UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
+    STEADY_MS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_OUTAGE_MS_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     incarnation: int
     batch_number: int
@@ -52,7 +54,9 @@ class Origin(_message.Message):
     resets_time: bool
     uptime_ms: int
     boot_id: int
-    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., decided_end: _Optional[int] = ..., start_id: _Optional[int] = ..., time_ms: _Optional[int] = ..., resets_time: bool = ..., uptime_ms: _Optional[int] = ..., boot_id: _Optional[int] = ...) -> None: ...
+    steady_ms: int
+    since_outage_ms: int
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., decided_end: _Optional[int] = ..., start_id: _Optional[int] = ..., time_ms: _Optional[int] = ..., resets_time: bool = ..., uptime_ms: _Optional[int] = ..., boot_id: _Optional[int] = ..., steady_ms: _Optional[int] = ..., since_outage_ms: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
     __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "update_leases", "compaction", "alarm", "put_batch", "auth", "disk_alarm", "increment", "acknowledged_below", "txn_operations_max", "credential")

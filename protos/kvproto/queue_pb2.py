@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvproto.etcd import rpc_pb2 as kvproto_dot_etcd_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13kvproto/queue.proto\x12\x10kvstore.queue.v1\x1a\x16kvproto/etcd/rpc.proto\"-\n\x0cQueueRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0f\n\x07wait_ms\x18\x02 \x01(\r\"\xaa\x01\n\x12QueueStatsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x0e\n\x06now_ms\x18\x02 \x01(\x03\x12\x0f\n\x07waiting\x18\x03 \x01(\x03\x12\x0f\n\x07\x64\x65layed\x18\x04 \x01(\x03\x12\r\n\x05taken\x18\x05 \x01(\x03\x12\x0e\n\x06\x66\x61iled\x18\x06 \x01(\x03\x12\x15\n\roldest_age_ms\x18\x07 \x01(\x03\"A\n\x11QueueWaitResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader2\xad\x01\n\x05Queue\x12R\n\nQueueStats\x12\x1e.kvstore.queue.v1.QueueRequest\x1a$.kvstore.queue.v1.QueueStatsResponse\x12P\n\tQueueWait\x12\x1e.kvstore.queue.v1.QueueRequest\x1a#.kvstore.queue.v1.QueueWaitResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13kvproto/queue.proto\x12\x10kvstore.queue.v1\x1a\x16kvproto/etcd/rpc.proto\"\"\n\x0cQueueRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0cJ\x04\x08\x02\x10\x03\"\xbd\x01\n\x12QueueStatsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x0e\n\x06now_ms\x18\x02 \x01(\x03\x12\x0f\n\x07waiting\x18\x03 \x01(\x03\x12\x0f\n\x07\x64\x65layed\x18\x04 \x01(\x03\x12\r\n\x05taken\x18\x05 \x01(\x03\x12\x0e\n\x06\x66\x61iled\x18\x06 \x01(\x03\x12\x15\n\roldest_age_ms\x18\x07 \x01(\x03\x12\x11\n\tsteady_ms\x18\x08 \x01(\x03\"z\n\x10QueueListRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.kvproto.etcd.QueueOp.State\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x0c\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0e\n\x06job_id\x18\x05 \x01(\x04\"\x8e\x02\n\x11QueueListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x35\n\x04jobs\x18\x02 \x03(\x0b\x32\'.kvstore.queue.v1.QueueListResponse.Job\x12\r\n\x05place\x18\x03 \x01(\x0c\x1a\x84\x01\n\x03Job\x12\x0e\n\x06job_id\x18\x01 \x01(\x04\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.kvproto.etcd.QueueOp.State\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x10\n\x08\x61ttempts\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\x0c\x12\x11\n\tdue_in_ms\x18\x06 \x01(\x03\"2\n\x10QueueWaitRequest\x12\r\n\x05names\x18\x01 \x03(\x0c\x12\x0f\n\x07wait_ms\x18\x02 \x01(\r\"\x83\x01\n\x11QueueWaitResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x12\n\x05ready\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x11\n\tscheduled\x18\x03 \x03(\r\x12\x0f\n\x07overdue\x18\x04 \x03(\rB\x08\n\x06_ready2\x87\x02\n\x05Queue\x12R\n\nQueueStats\x12\x1e.kvstore.queue.v1.QueueRequest\x1a$.kvstore.queue.v1.QueueStatsResponse\x12T\n\tQueueList\x12\".kvstore.queue.v1.QueueListRequest\x1a#.kvstore.queue.v1.QueueListResponse\x12T\n\tQueueWait\x12\".kvstore.queue.v1.QueueWaitRequest\x1a#.kvstore.queue.v1.QueueWaitResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,11 +33,19 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvproto.queue_pb2', _global
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_QUEUEREQUEST']._serialized_start=65
-  _globals['_QUEUEREQUEST']._serialized_end=110
-  _globals['_QUEUESTATSRESPONSE']._serialized_start=113
-  _globals['_QUEUESTATSRESPONSE']._serialized_end=283
-  _globals['_QUEUEWAITRESPONSE']._serialized_start=285
-  _globals['_QUEUEWAITRESPONSE']._serialized_end=350
-  _globals['_QUEUE']._serialized_start=353
-  _globals['_QUEUE']._serialized_end=526
+  _globals['_QUEUEREQUEST']._serialized_end=99
+  _globals['_QUEUESTATSRESPONSE']._serialized_start=102
+  _globals['_QUEUESTATSRESPONSE']._serialized_end=291
+  _globals['_QUEUELISTREQUEST']._serialized_start=293
+  _globals['_QUEUELISTREQUEST']._serialized_end=415
+  _globals['_QUEUELISTRESPONSE']._serialized_start=418
+  _globals['_QUEUELISTRESPONSE']._serialized_end=688
+  _globals['_QUEUELISTRESPONSE_JOB']._serialized_start=556
+  _globals['_QUEUELISTRESPONSE_JOB']._serialized_end=688
+  _globals['_QUEUEWAITREQUEST']._serialized_start=690
+  _globals['_QUEUEWAITREQUEST']._serialized_end=740
+  _globals['_QUEUEWAITRESPONSE']._serialized_start=743
+  _globals['_QUEUEWAITRESPONSE']._serialized_end=874
+  _globals['_QUEUE']._serialized_start=877
+  _globals['_QUEUE']._serialized_end=1140
 # @@protoc_insertion_point(module_scope)

@@ -40,9 +40,14 @@ class QueueStub(object):
                 request_serializer=kvproto_dot_queue__pb2.QueueRequest.SerializeToString,
                 response_deserializer=kvproto_dot_queue__pb2.QueueStatsResponse.FromString,
                 _registered_method=True)
+        self.QueueList = channel.unary_unary(
+                '/kvstore.queue.v1.Queue/QueueList',
+                request_serializer=kvproto_dot_queue__pb2.QueueListRequest.SerializeToString,
+                response_deserializer=kvproto_dot_queue__pb2.QueueListResponse.FromString,
+                _registered_method=True)
         self.QueueWait = channel.unary_unary(
                 '/kvstore.queue.v1.Queue/QueueWait',
-                request_serializer=kvproto_dot_queue__pb2.QueueRequest.SerializeToString,
+                request_serializer=kvproto_dot_queue__pb2.QueueWaitRequest.SerializeToString,
                 response_deserializer=kvproto_dot_queue__pb2.QueueWaitResponse.FromString,
                 _registered_method=True)
 
@@ -58,8 +63,15 @@ class QueueServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def QueueList(self, request, context):
+        """Returns one page of jobs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def QueueWait(self, request, context):
-        """Returns when the caller should try to take a job, or after `wait_ms`. It reserves nothing.
+        """Returns when the caller should try to take a job, or after `wait_ms`. It reserves nothing, and is linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -73,9 +85,14 @@ def add_QueueServicer_to_server(servicer, server):
                     request_deserializer=kvproto_dot_queue__pb2.QueueRequest.FromString,
                     response_serializer=kvproto_dot_queue__pb2.QueueStatsResponse.SerializeToString,
             ),
+            'QueueList': grpc.unary_unary_rpc_method_handler(
+                    servicer.QueueList,
+                    request_deserializer=kvproto_dot_queue__pb2.QueueListRequest.FromString,
+                    response_serializer=kvproto_dot_queue__pb2.QueueListResponse.SerializeToString,
+            ),
             'QueueWait': grpc.unary_unary_rpc_method_handler(
                     servicer.QueueWait,
-                    request_deserializer=kvproto_dot_queue__pb2.QueueRequest.FromString,
+                    request_deserializer=kvproto_dot_queue__pb2.QueueWaitRequest.FromString,
                     response_serializer=kvproto_dot_queue__pb2.QueueWaitResponse.SerializeToString,
             ),
     }
@@ -118,6 +135,33 @@ class Queue(object):
             _registered_method=True)
 
     @staticmethod
+    def QueueList(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.queue.v1.Queue/QueueList',
+            kvproto_dot_queue__pb2.QueueListRequest.SerializeToString,
+            kvproto_dot_queue__pb2.QueueListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def QueueWait(request,
             target,
             options=(),
@@ -132,7 +176,7 @@ class Queue(object):
             request,
             target,
             '/kvstore.queue.v1.Queue/QueueWait',
-            kvproto_dot_queue__pb2.QueueRequest.SerializeToString,
+            kvproto_dot_queue__pb2.QueueWaitRequest.SerializeToString,
             kvproto_dot_queue__pb2.QueueWaitResponse.FromString,
             options,
             channel_credentials,

@@ -181,6 +181,9 @@ class FakeReplica:
     def lease_remaining_s(self, lease_id: int) -> int:
         return self.store.leases.remaining_s(lease_id)
 
+    def steady_ms(self) -> int:
+        return self.store.steady.now_ms
+
     def time_ms(self) -> int:
         return self.store.stamps.time_ms
 
@@ -198,7 +201,7 @@ class FakeReplica:
 
     def apply_all(self, entries: Sequence[Entry]) -> list[Result]:
         """Apply `entries` as one slot."""
-        batch = CommandBatch()
+        batch = CommandBatch(version=LATEST_CLUSTER_VERSION)
         batch.entries.extend(entries)
         self.store.begin_applying()
         results = self.store.apply(self.store.applied_end, batch)

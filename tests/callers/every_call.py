@@ -50,6 +50,8 @@ _QUIET_S = 0.02  # longer than a call that waits for memory takes to look again
 _FIELDS: dict[str, Any] = {
     "key": KEY,
     "name": NAME,
+    "names": [NAME],
+    "state": "WAITING",
     "user": USER,
     "role": "role",
     "ID": 1,

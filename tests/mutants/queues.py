@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvstore.state.apply import Executor
 from kvstore.state.operations.queue import QueueRules, QueueStep
 from kvstore.state.space import _drop_txn_values
 from tests.mutants.mutant import Edit, Mutant
@@ -15,7 +16,16 @@ _SIMULATED: Final = {
         QueueStep._finish, "None:\n        raise JobNotHeld", "None:\n        return"
     ),
     "counts a released job as an attempt": Edit(QueueStep._release, "job.attempts - 1", "job.attempts"),
-    "retries a failed job for ever": Edit(QueueStep._fail, "job.attempts < self._request.attempts_max", "True"),
+    "retries a failed job for ever": Edit(
+        QueueStep._fail, "job.attempts - job.deaths < self._attempts_max(job)", "True"
+    ),
+    "blames a job for the death of a worker that had others": Edit(
+        QueueStep._end_expired_claim, "if not job.is_liable:", "if False:"
+    ),
+    "gives a suspect to a worker that has other jobs": Edit(
+        QueueStep._remove_next, "job.is_suspect and not self._request.accepts_suspect", "False"
+    ),
+    "ignores the attempts that were given with a job": Edit(QueueStep._attempts_max, "job.attempts_max or ", ""),
 }
 
 MUTANTS: Final = (
@@ -30,8 +40,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "blames a worker for an outage",
-        Edit(QueueStep._remove_next, "job.round not in (0, draft.round)", "False"),
-        test=f"{_STATE}::test_claim_that_expires_under_another_leader_is_extended_once",
+        Edit(QueueStep._end_expired_claim, "draft.now_ms < grace_end_ms", "False"),
+        test=f"{_STATE}::test_claim_that_expires_soon_after_an_outage_is_extended_once",
     ),
     Mutant(
         "lets the steps of a queue fill the disk",
@@ -40,8 +50,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "replays an old log by the new rules",
-        Edit(QueueStep._is_oversized, "draft.version >= BOUNDED_QUEUES_VERSION and ", ""),
-        test=f"{_STATE}::test_steps_in_an_older_log_keep_their_results",
+        Edit(Executor.apply, "self.version < QUEUES_VERSION", "False"),
+        test=f"{_STATE}::test_step_in_an_older_log_is_refused_and_not_applied_differently",
+    ),
+    Mutant(
+        "lets a worker learn about a queue that it may not read",
+        Edit(QueueRules.access, "other_reads=others", "other_reads=()"),
+        test=f"{_STATE}::test_preferring_a_queue_needs_permission_to_read_it",
     ),
     Mutant(
         "lets a producer read jobs",

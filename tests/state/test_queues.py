@@ -9,7 +9,7 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, IncrementOp, Permission, QueueOp
 
-from kvstore.state.errors import UnknownCommand
+from kvstore.state.errors import ObsoleteCommand, UnknownCommand
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
@@ -31,9 +31,11 @@ from tests.state.helpers import (
     verify,
 )
 
+NOW_MS = 1_800_000_000_000
+
 
 def op(action, **fields) -> QueueOp:
-    return QueueOp(action=action, **{"name": b"q", "token": 1, "attempts_max": 2} | fields)
+    return QueueOp(action=action, **{"name": b"q", "token": 1, "attempts_max": 2, "is_liable": True} | fields)
 
 
 def step(store, action, *others, batch=None, **fields):
@@ -45,7 +47,7 @@ def step(store, action, *others, batch=None, **fields):
 
 
 def set_time(store, time_ms: int) -> None:
-    apply_batches(store, CommandBatch(origin={"time_ms": time_ms, "resets_time": True}))
+    apply_batches(store, CommandBatch(origin={"steady_ms": time_ms}, version=LATEST_CLUSTER_VERSION))
 
 
 def keys(store) -> list[bytes]:
@@ -71,23 +73,52 @@ def test_ids_are_not_reused_after_many_jobs_in_one_revision(store):
 
 
 def test_slow_worker_may_finish_a_job_that_was_set_aside(store):
-    step(store, "ENQUEUE")
+    step(store, "ENQUEUE", attempts_max=1)
     step(store, "TAKE")
-    assert not step(store, "TAKE", token=2, attempts_max=1).job_id
+    assert not step(store, "TAKE", token=2).job_id
     assert store.range(get(b"q/failed/", b"q/failed0")).count == 1
     step(store, "FINISH", put(b"done"))
     assert keys(store) == [b"done"]
 
 
-def test_jobs_written_under_a_wrong_clock_keep_their_delays(store):
-    set_time(store, 10**13)
-    step(store, "ENQUEUE", value=b"taken")
-    step(store, "TAKE", duration_ms=20)
-    step(store, "ENQUEUE", op("ENQUEUE", value=b"later", duration_ms=10), value=b"now")
-    for time_ms, value in ((1000, b"now"), (1010, b"later"), (1020, b"taken")):
-        set_time(store, time_ms)
-        results = [step(store, "TAKE", token=time_ms + n, duration_ms=99) for n in range(6)]
-        assert [result.value for result in results if result.job_id] == [value]
+@pytest.mark.parametrize(
+    ("second", "elapsed_ms"),
+    [
+        pytest.param({"steady_ms": NOW_MS + 7, "time_ms": NOW_MS + 10**9}, 7, id="the leader's reading"),
+        pytest.param({"steady_ms": NOW_MS - 7}, 0, id="a leader that is behind"),
+        pytest.param({"time_ms": NOW_MS + 10**9, "uptime_ms": 57, "boot_id": 1}, 7, id="the same boot"),
+        pytest.param({"time_ms": NOW_MS + 9, "uptime_ms": 57, "boot_id": 2}, 9, id="another boot"),
+        pytest.param({"time_ms": 9, "uptime_ms": 57, "boot_id": 2}, 0, id="an unset clock"),
+    ],
+)
+def test_steady_clock_goes_on_across_a_restart_by_the_best_measure(store, second, elapsed_ms):
+    assert step(store, "TAKE", batch={"origin": {"time_ms": NOW_MS, "uptime_ms": 50, "boot_id": 1}}).now_ms == NOW_MS
+    store.commit_to_sqlite()
+    assert step(crash_and_reopen(store), "TAKE", batch={"origin": second}).now_ms == NOW_MS + elapsed_ms
+
+
+def test_setting_an_unset_clock_is_not_taken_for_downtime(store):
+    step(store, "ENQUEUE", duration_ms=1000, batch={"origin": {"time_ms": 5}})
+    assert not step(store, "TAKE", batch={"origin": {"time_ms": NOW_MS}}).job_id
+
+
+def test_preferring_a_queue_needs_permission_to_read_it():
+    request, own = txn(success=[op("TAKE", preferred=[b"r"])]), (b"q/", b"q0", Permission.READWRITE)
+    assert not Permissions([own]).allows(request)
+    assert Permissions([own, (b"r/", b"r0", Permission.READ)]).allows(request)
+
+
+def test_suspect_waits_first_in_line_for_a_worker_that_runs_it_alone(store):
+    suspect = step(store, "ENQUEUE", attempts_max=9).job_id
+    set_time(store, 1)
+    assert [step(store, "TAKE", token=n, is_liable=False).attempt for n in (1, 2, 3)] == [1, 2, 0]
+    set_time(store, 2)
+    step(store, "ENQUEUE", duration_ms=1)
+    revision, refused = store.revision, step(store, "TAKE", token=4)
+    assert (refused.job_id, refused.is_suspect, store.revision) == (0, True, revision)
+    taken = step(store, "TAKE", token=5, accepts_suspect=True)
+    assert (taken.job_id, taken.attempt, taken.failures) == (suspect, 3, 0)
+    assert step(store, "TAKE", token=6, accepts_suspect=True).failures == 3  # it has now died alone
 
 
 @pytest.mark.parametrize("kind", [Permission.READ, Permission.WRITE, Permission.READWRITE])
@@ -119,11 +150,13 @@ def test_finishing_is_no_way_around_the_quota(store, other):
 @pytest.mark.parametrize("cause", ["quota", "disk"])
 def test_overdrawn_store_allows_only_the_steps_that_drain_a_queue(store, cause):
     failed = step(store, "ENQUEUE", op("ENQUEUE"), op("ENQUEUE", duration_ms=5)).job_id
-    step(store, "TAKE", op("FAIL", attempts_max=1))
+    step(store, "TAKE", op("FAIL", is_final=True))
     step(store, "TAKE")  # and the claim expires before the third job is due
     set_time(store, 5)
     if cause == "disk":
-        apply_batches(store, CommandBatch(entries=[{"disk_alarm": {"member_ids": [1]}}]))
+        apply_batches(
+            store, CommandBatch(entries=[{"disk_alarm": {"member_ids": [1]}}], version=LATEST_CLUSTER_VERSION)
+        )
     full = {"quota_room": {"is_overdrawn": cause == "quota"}}
     for action in ("TAKE", "RENEW", "FAIL", "RELEASE", "RETRY"):
         assert isinstance(step(store, action, batch=full), Rejection)
@@ -161,16 +194,11 @@ def test_overdrawn_store_does_not_copy_the_error_of_a_job_again(store):
     assert len(store.range(get(b"q/taken/", b"q/taken0")).kvs[0].value) < 100
 
 
-def test_steps_in_an_older_log_keep_their_results(store):
-    old = {"version": 0, "quota_room": {"is_overdrawn": True}}
-    step(store, "ENQUEUE")
-    step(store, "TAKE")
-    (taken,) = store.range(get(b"q/taken/", b"q/taken0")).kvs
-    run(store, put(taken.key, taken.value + bytes(10_000)))
-    step(store, "RENEW", duration_ms=5, batch={"version": 0})
-    assert store.range(get(b"q/taken/", b"q/taken0")).kvs[0].value == taken.value + bytes(10_000)
-    step(store, "FINISH", put(b"done"), batch=old)
-    assert keys(store) == [b"done"]
+@pytest.mark.parametrize("request_", [txn(success=[op("ENQUEUE")]), txn(failure=[txn(failure=[op(99)])])])
+def test_step_in_an_older_log_is_refused_and_not_applied_differently(store, request_):
+    with pytest.raises(ObsoleteCommand, match="--to 1,"):
+        apply_batches(store, CommandBatch(entries=[entry(request_)], version=10))
+    assert store.revision == 1
 
 
 def test_batch_of_a_later_version_is_not_applied(store):
@@ -198,7 +226,7 @@ def test_step_reads_no_more_than_the_node_expects_whichever_key_is_large(action,
     def prepare():
         store = new_store()
         failed = step(store, "ENQUEUE", op("ENQUEUE"), op("ENQUEUE", unique=b"u"), op("ENQUEUE")).job_id
-        step(store, "TAKE", op("FAIL", attempts_max=1))
+        step(store, "TAKE", op("FAIL", is_final=True))
         step(store, "TAKE")
         run_in_one_slot(store, put(b"q/sequence"), put(b"q/jobs/%019d" % 99), put(b"q/timers/%015d/t" % 0))
         return store, failed
@@ -209,7 +237,7 @@ def test_step_reads_no_more_than_the_node_expects_whichever_key_is_large(action,
         store, failed = prepare()
         run(store, put(key, store.get(key)[0] + bytes(100_000)))
         job_id = failed if action in ("RETRY", "DISCARD") else 0
-        request = txn(success=[op(action, token=token, job_id=job_id, unique=b"u")])
+        request = txn(success=[op(action, token=token, job_id=job_id, unique=b"u", state="WAITING")])
         expected_bytes = store.cheap_read_bytes(request)
         assert finish(store.dry_run_txn_in_steps(txn(failure=[request]))) >= expected_bytes
         lengths.clear()
@@ -217,12 +245,12 @@ def test_step_reads_no_more_than_the_node_expects_whichever_key_is_large(action,
         assert sum(lengths) <= expected_bytes + 1000, key
 
 
-@pytest.mark.parametrize(("uptime_ms", "attempts"), [(0, [1, 0, 2]), (9, [1, 2, 3])], ids=["cluster", "sole voter"])
-def test_claim_that_expires_under_another_leader_is_extended_once(store, uptime_ms, attempts):
-    step(store, "ENQUEUE")
+@pytest.mark.parametrize(("since_outage_ms", "attempts"), [(1, [1, 0, 2]), (11, [1, 2, 3]), (0, [1, 2, 3])])
+def test_claim_that_expires_soon_after_an_outage_is_extended_once(store, since_outage_ms, attempts):
+    step(store, "ENQUEUE", attempts_max=9)
     for n, attempt in enumerate(attempts, start=1):
-        batch = {"origin": {"round": n, "time_ms": 10 * n, "uptime_ms": uptime_ms}}
-        assert step(store, "TAKE", token=n, duration_ms=10, attempts_max=9, batch=batch).attempt == attempt
+        batch = {"origin": {"steady_ms": 100 * n, "since_outage_ms": since_outage_ms}}
+        assert step(store, "TAKE", token=n, duration_ms=10, batch=batch).attempt == attempt
 
 
 def test_values_that_takes_return_are_limited(store):
@@ -243,7 +271,7 @@ def test_work_of_a_take_does_not_depend_on_the_other_jobs(store):
     alone = count_calls()
     for token in range(2, 200):
         step(store, "ENQUEUE", op("ENQUEUE", duration_ms=9))
-        step(store, "TAKE", *[op("FAIL", token=token, attempts_max=1)] * (token % 2), token=token, duration_ms=9)
+        step(store, "TAKE", *[op("FAIL", token=token, is_final=True)] * (token % 2), token=token, duration_ms=9)
     assert count_calls() < alone + 50
 
 
@@ -252,15 +280,19 @@ def test_no_step_crashes_or_leaves_its_prefix_whatever_the_keys_hold(store):
     rng, taken = Random(1), 0
     junk = [b"", b"0", b"\xff", b"9" * 18, b"9" * 5000, b"0/0", b"0" * 15, b"0" * 15 + b"/" + b"9" * 19, b"../x", b"1"]
     junk += [b"attempts=999999999 token=99999999999999999999 round=1 unique=00\n", b"%019d" % 5]
+    numbers = (b"deaths", b"due_ms", b"is_suspect", b"attempts_max", b"backoff_ms", b"time_limit_ms", b"id", b"error")
+    junk += [b"attempts=1 %bunique=\n" % b"".join(b"%b=%b " % (name, b"9" * 20) for name in numbers)]
     parts = [b"due/", b"taken/", b"failed/", b"holders/", b"unique/", b"timers/", b"jobs/", b"last-id", b"sequence"]
     for number in range(1200):
         key = rng.choice([*keys(store), b"q/" + rng.choice(parts) + rng.choice([b"", rng.choice(junk)])])
         run(store, rng.choice([put(key, rng.choice(junk)), delete(key)]) if number % 20 else delete(b"q/", b"q0"))
-        set_time(store, rng.choice([0, 5, 5, 2**63]))
+        set_time(store, 2**63 if number > 1000 else number // 3)
         fields = {"token": rng.choice([0, 1, 1, 2]), "job_id": rng.choice([0, 0, 5, 2**64 - 1])}
         fields |= {"duration_ms": rng.choice([0, 0, 0, 7, 2**64 - 1]), "unique": rng.choice(junk)}
+        fields |= {"state": rng.randrange(6), "place": rng.choice([b"", rng.choice(junk), key[2:]])}
+        fields |= {name: rng.random() < 0.5 for name in ("is_liable", "accepts_suspect", "keeps_place")}
         others = [op(rng.randrange(4))] * rng.randrange(2)
-        taken += bool(getattr(step(store, rng.choice([0, 1, rng.randrange(9)]), *others, **fields), "attempt", 0))
+        taken += bool(getattr(step(store, rng.choice([0, 1, rng.randrange(12)]), *others, **fields), "attempt", 0))
         assert all(key.startswith(b"q/") for key in keys(store))
     assert taken > 10
     verify(store, rows_max=1000)

@@ -3,6 +3,7 @@
 The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, which batches and deduplicates calls.
 """
 
+import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -11,7 +12,14 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
-from kvproto.queue_pb2 import QueueRequest, QueueStatsResponse, QueueWaitResponse
+from kvproto.queue_pb2 import (
+    QueueListRequest,
+    QueueListResponse,
+    QueueRequest,
+    QueueStatsResponse,
+    QueueWaitRequest,
+    QueueWaitResponse,
+)
 
 from kvclient.model.arguments import Duration, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, single_key, to_bytes
@@ -282,9 +290,13 @@ def queue_stats(name: bytes) -> Call[QueueStatsResponse]:
     return Call(method, QueueRequest(name=name), QueueStatsResponse, lambda response: response, is_read=True)
 
 
-def queue_wait(name: bytes, wait_s: float) -> Call[None]:
-    request = QueueRequest(name=name, wait_ms=int(wait_s * 1000) + 1)
-    return Call("/kvstore.queue.v1.Queue/QueueWait", request, QueueWaitResponse, lambda _: None, is_read=True)
+def queue_list(request: QueueListRequest) -> Call[QueueListResponse]:
+    return Call("/kvstore.queue.v1.Queue/QueueList", request, QueueListResponse, lambda reply: reply, is_read=True)
+
+
+def queue_wait(names: list[bytes], wait_s: float) -> Call[QueueWaitResponse]:
+    request = QueueWaitRequest(names=names, wait_ms=math.ceil(wait_s * 1000))
+    return Call("/kvstore.queue.v1.Queue/QueueWait", request, QueueWaitResponse, lambda reply: reply, is_read=True)
 
 
 # Namespaces: key prefixes that are added to requests and removed from results

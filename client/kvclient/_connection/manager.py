@@ -9,7 +9,6 @@ to standard etcd unary RPCs. All other calls, and requests too large for a batch
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
@@ -64,7 +63,7 @@ class ConnectionManager:
         self._closed = False
         self.contended_keys: dict[bytes, Contention] = {}
         self.schedulers: dict[bytes, asyncio.Task[None]] = {}  # by the name of their queue
-        self.cancelled_jobs: deque[tuple[bytes, int]] = deque(maxlen=10_000)  # the queue and id of each
+        self.claims: Any = None  # the `kvclient.recipes.worker.Claims`, once a queue is used
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
@@ -333,8 +332,15 @@ class ConnectionManager:
         return task in self._tasks
 
     async def close(self) -> None:
-        """Cancel background tasks, fail pending calls and close all connections."""
+        """Release the jobs, cancel background tasks, fail pending calls and close all connections."""
         self._check_loop()
+        try:
+            if self.claims is not None:
+                await self.claims.release_all()
+        finally:
+            await self._close_connections()
+
+    async def _close_connections(self) -> None:
         self._closed = True
         for task in self._tasks:
             task.cancel()

@@ -1,15 +1,15 @@
 """The blocking twins of the classes in `kvclient.recipes`, from which their signatures and docstrings are generated."""
 
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from datetime import tzinfo
 from functools import partial
 from types import EllipsisType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from kvclient.api.history import Moment
-from kvclient.blocking._base import Blocking, BlockingIterator, Runner, run_inline, started
+from kvclient.blocking._base import Blocking, BlockingIterator, Runner, iterate_inline, run_inline, started
 from kvclient.blocking.api import LeaseHolder
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration, to_wait_s
@@ -22,7 +22,7 @@ from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncMirror, MirrorBase
 from kvclient.recipes.schedules import Schedule
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, HeldPermits
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, FailedJob, QueueStats, ends_attempt
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, JobInfo, JobState, QueueStats, StopSignal, ends_attempt
 
 T = TypeVar("T")
 
@@ -321,6 +321,26 @@ class Job(Blocking[AsyncJob[V]]):
         return self._inner.attempt
 
     @property
+    def queue_name(self) -> str:
+        """The name of the queue that the job is from."""
+        return self._inner.queue_name
+
+    @property
+    def idempotency_key(self) -> str:
+        """A text that is the same in all attempts, and that no other job of any queue in this store has."""
+        return self._inner.idempotency_key
+
+    @property
+    def is_redelivered(self) -> bool:
+        """Whether a worker has had the job before, even if it released it."""
+        return self._inner.is_redelivered
+
+    @property
+    def time_limit_s(self) -> float | None:
+        """The time limit of the job, or else of the worker."""
+        return self._inner.time_limit_s
+
+    @property
     def is_held(self) -> bool:
         """False once the attempt has ended or passed its time limit, or another worker is known to have the job."""
         return self._inner.is_held
@@ -338,14 +358,22 @@ class Job(Blocking[AsyncJob[V]]):
         return run_inline(partial(self._inner.finish, *operations))
 
     @ends_attempt
-    def fail(self, error: str | BaseException = "failed by the worker") -> None:
-        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`."""
-        run_inline(partial(self._inner.fail, error))
+    def fail(self, error: str | BaseException = "failed by the worker", *, retry: bool = True) -> None:
+        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`.
+
+        Args:
+            retry: If False, set the job aside at once.
+        """
+        run_inline(partial(self._inner.fail, error, retry=retry))
 
     @ends_attempt
-    def release(self) -> None:
-        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`."""
-        run_inline(self._inner.release)
+    def release(self, *, keep_place: bool = False) -> None:
+        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`.
+
+        Args:
+            keep_place: Return it to where it was instead, which is normally the front.
+        """
+        run_inline(partial(self._inner.release, keep_place=keep_place))
 
     def __bool__(self) -> bool:
         return bool(self._inner)
@@ -375,6 +403,11 @@ class Queue(Blocking[AsyncQueue[V]]):
     def __len__(self) -> int:
         return self.size()
 
+    @property
+    def name(self) -> str:
+        """The name that was given to `Client.queue`."""
+        return self._inner.name
+
     def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
         """Build the operation with which a transaction or `Job.finish` does the same as `put`. It produces the id."""
         return self._inner.enqueue(value, delay=delay, unique=unique)
@@ -391,18 +424,20 @@ class Queue(Blocking[AsyncQueue[V]]):
         """
         return run_inline(partial(self._inner.put, value, delay=delay, unique=unique))
 
-    def get(self, *, timeout: Duration | None = None) -> "Job[V]":
+    def get(self, *, timeout: Duration | None = None, stop: StopSignal | None = None) -> "Job[V]":
         """Take the job that has been due longest. With asyncio, use `async with` or `await`.
 
-        Once this queue has reached the cluster, the call outlasts outages.
+        Once this queue has reached the cluster, the call outlasts outages. A job that may have killed its workers runs
+        alone: the call then waits for the other jobs of this process to end, and later calls wait for that job.
 
         Args:
             timeout: How long to wait for a job: 0 not at all, and None without limit.
+            stop: An event that ends the wait within 0.1 s. While it is set, no job is taken.
 
         Raises:
-            QueueEmpty: If there is no job within `timeout`.
+            QueueEmpty: If there is no job within `timeout`, or `stop` is set.
         """
-        return started(Job(self._inner.get(timeout=timeout), self._run))
+        return started(Job(self._inner.get(timeout=timeout, stop=stop), self._run))
 
     def stats(self) -> QueueStats:
         """Count the jobs. One that awaits its next attempt is delayed, and one whose worker has died is waiting."""
@@ -412,13 +447,37 @@ class Queue(Blocking[AsyncQueue[V]]):
         """Return the number of jobs that are waiting, delayed or taken."""
         return run_inline(self._inner.size)
 
-    def failed(self) -> dict[int, FailedJob[V]]:
-        """Return the jobs that have used up their attempts, by id."""
+    def jobs(self, state: JobState | None = None, *, page_size: int = 500) -> Iterator[JobInfo[V]]:
+        """Iterate over the jobs in a state, or all. One that changes its state meanwhile may be missed or repeated.
+
+        Args:
+            state: `"waiting"`, `"delayed"`, `"taken"` or `"failed"`.
+            page_size: The most jobs per request. A page also ends at 1,000 jobs or about 1 MiB.
+        """
+        return iterate_inline(self._inner.jobs(state, page_size=page_size))
+
+    def cancel(self, job_id: int) -> bool:
+        """Delete a job that is waiting or delayed. Return False if there is no such job."""
+        return run_inline(partial(self._inner.cancel, job_id))
+
+    def purge(self, state: Literal["waiting", "delayed", "failed"] | None = None) -> int:
+        """Delete the jobs in a state, by default the waiting and the delayed ones, and return their number.
+
+        This takes one transaction per 128 jobs. Jobs that are added meanwhile may be deleted too.
+        """
+        return run_inline(partial(self._inner.purge, state))
+
+    def failed(self) -> dict[int, JobInfo[V]]:
+        """Return the jobs that were set aside, by id."""
         return run_inline(self._inner.failed)
 
     def retry(self, job_id: int) -> bool:
         """Make a failed job due now, with new attempts. Return False if there is no such job."""
         return run_inline(partial(self._inner.retry, job_id))
+
+    def retry_all(self) -> int:
+        """Do the same as `retry` for each failed job, and return their number."""
+        return run_inline(self._inner.retry_all)
 
     def discard(self, job_id: int) -> bool:
         """Delete a failed job. Return False if there is no such job."""

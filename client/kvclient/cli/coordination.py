@@ -1,10 +1,11 @@
 """The `kv-client queue` and `group` commands."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from typing import Any
+from itertools import islice
+from typing import Any, Literal, get_args
 
 import click
 
@@ -23,7 +24,21 @@ from kvclient.cli.common import (
 from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
 from kvclient.cli.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded
-from kvclient.recipes.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
+from kvclient.recipes.work_queue import JobInfo, JobState
+
+_JOB_ID = click.IntRange(min=0, max=2**64 - 1)
+
+
+def _job_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that a producer stores with a job, and that a worker applies to the jobs without them."""
+    attempts = "How often a job is tried before it is set aside.  [default: 5]"
+    for option in (
+        click.option("--time-limit", type=float, metavar="SECONDS", help="Stop and fail a job after this time."),
+        click.option("--backoff", type=float, metavar="SECONDS", help="First retry delay.  [default: 10]"),
+        click.option("--attempts", type=click.IntRange(min=1), metavar="N", help=attempts),
+    ):
+        command = option(command)
+    return command
 
 
 @contextmanager
@@ -50,8 +65,11 @@ def queue() -> None:
 @click.argument("value", type=BYTES)
 @click.option("--delay", type=float, default=0, metavar="SECONDS", help="Time until the job is due.")
 @click.option("--unique", type=BYTES, metavar="KEY", help="Add nothing if a waiting or delayed job has this key.")
+@_job_options
 @click.pass_obj
-def put_job(settings: Settings, name: bytes, value: bytes, *, delay: float, unique: bytes | None) -> None:
+def put_job(
+    settings: Settings, /, name: bytes, value: bytes, *, delay: float, unique: bytes | None, **options: Any
+) -> None:
     """Add VALUE to the queue NAME and print the job's id. If VALUE is "-", it is read from standard input.
 
     \b
@@ -61,33 +79,35 @@ def put_job(settings: Settings, name: bytes, value: bytes, *, delay: float, uniq
     value = read_value(value)
     with _as_usage_error():
         render.print_number(
-            "id", settings.connect().queue(name).put(value, delay=delay, unique=unique), settings.output
+            "id", settings.connect().queue(name, **options).put(value, delay=delay, unique=unique), settings.output
         )
 
 
 @queue.command(name="get")
 @NAME_ARGUMENT
 @COMMAND_ARGUMENT
+@_job_options
 @click.option(
-    "--attempts",
-    type=click.IntRange(min=1),
-    default=DEFAULT_ATTEMPTS,
-    show_default=True,
-    metavar="N",
-    help="How often a job is tried before it is set aside.",
+    "--no-retry-code", type=click.IntRange(1, 255), metavar="N", help="Set the job aside if COMMAND exits with this."
 )
-@click.option("--backoff", default=DEFAULT_BACKOFF_S, show_default=True, metavar="SECONDS", help="First retry delay.")
-@click.option("--time-limit", type=float, metavar="SECONDS", help="Stop COMMAND and fail the job after this time.")
 @TTL_OPTION
 @WAIT_OPTION
 @click.pass_obj
 def get_job(
-    settings: Settings, /, name: bytes, command: tuple[bytes, ...], *, wait: float | None, **options: Any
+    settings: Settings,
+    /,
+    name: bytes,
+    command: tuple[bytes, ...],
+    *,
+    wait: float | None,
+    no_retry_code: int | None,
+    **options: Any,
 ) -> None:
     """Take the oldest job from the queue NAME, and run COMMAND with its value on standard input.
 
-    The job is removed if COMMAND succeeds, and is tried again later otherwise. COMMAND receives KV_JOB_ID and
-    KV_JOB_ATTEMPT. Without COMMAND, prints the value and removes the job.
+    The job is removed if COMMAND succeeds, and is tried again later otherwise. COMMAND receives KV_JOB_ID,
+    KV_JOB_ATTEMPT and the idempotency key KV_JOB_KEY. Without COMMAND, prints the value and removes the job. Options
+    that were given to `queue put` take precedence.
 
     Exits with COMMAND's exit code, or with 1 if there is no job within --wait.
 
@@ -96,14 +116,19 @@ def get_job(
       kv-client queue get --wait 0 thumbnails
       while :; do kv-client queue get thumbnails -- xargs ./resize; done
     """
-    code, limit_s = 0, options["time_limit"]
     with _as_usage_error():
         jobs = settings.connect().queue(name, **options)
+    code = 0
     with until_interrupted(), raise_on_sigterm(), jobs.get(timeout=wait) as job:
         if not command:
             render.print_job(job.job_id, job.value, settings.output)
             return
-        environment = {"KV_JOB_ID": b"%d" % job.job_id, "KV_JOB_ATTEMPT": b"%d" % job.attempt}
+        limit_s = job.time_limit_s
+        environment = {
+            "KV_JOB_ID": b"%d" % job.job_id,
+            "KV_JOB_ATTEMPT": b"%d" % job.attempt,
+            "KV_JOB_KEY": job.idempotency_key.encode(),
+        }
         try:
             code = run_command(command, environment, stdin=job.value, lock=job, as_group=bool(limit_s))
         except click.UsageError:  # the fault of this worker, not of the job
@@ -113,7 +138,7 @@ def get_job(
             job.fail(f"exceeded the time limit of {limit_s:g} s")
             code = code or ExitCode.FAILED
         elif code:
-            job.fail(f"exit code {code}")
+            job.fail(f"exit code {code}", retry=code != no_retry_code)
     sys.exit(code)
 
 
@@ -140,9 +165,75 @@ def failed(settings: Settings, name: bytes) -> None:
     Example:
       kv-client queue failed thumbnails
     """
-    jobs = settings.connect().queue(name).failed().items()
-    records = [{"id": id_, "attempts": job.attempts, "error": job.error, "value": job.value} for id_, job in jobs]
+    jobs = settings.connect().queue(name).jobs("failed")
+    render.print_records((_job_record(job, settings) for job in jobs), settings.output)
+
+
+def _job_record(job: JobInfo[bytes], settings: Settings) -> dict[str, Any]:
+    record = {"id": job.job_id, "attempts": job.attempts, "error": job.error, "value": job.value}
+    return record | {"traceback": job.traceback} if settings.output == "json" else record
+
+
+@queue.command(name="list")
+@NAME_ARGUMENT
+@click.option("--state", type=click.Choice(get_args(JobState)), help="Only the jobs in this state.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Print at most this many jobs.")
+@click.pass_obj
+def list_jobs(settings: Settings, name: bytes, state: JobState | None, limit: int | None) -> None:
+    """Print the id, state, seconds until due, attempts, last error and value of each job. JSON adds the traceback.
+
+    \b
+    Example:
+      kv-client queue list thumbnails --state delayed --limit 20
+    """
+    jobs = islice(settings.connect().queue(name).jobs(state, page_size=min(limit or 500, 500)), limit)
+    records = (
+        {"id": job.job_id, "state": job.state, "due_in_s": job.due_in_s} | _job_record(job, settings) for job in jobs
+    )
     render.print_records(records, settings.output)
+
+
+@queue.command()
+@NAME_ARGUMENT
+@click.argument("job_id", type=_JOB_ID, metavar="ID")
+@click.pass_obj
+def cancel(settings: Settings, name: bytes, job_id: int) -> None:
+    """Delete a job that is waiting or delayed. Exits with 1 if there is no such job.
+
+    \b
+    Example:
+      kv-client queue cancel thumbnails 17
+    """
+    if not settings.connect().queue(name).cancel(job_id):
+        fail(ExitCode.NEGATIVE_RESULT, f"no waiting or delayed job has the id {job_id}")
+    render.print_ok(settings.output)
+
+
+@queue.command()
+@NAME_ARGUMENT
+@click.option("--state", type=click.Choice(["waiting", "delayed", "failed"]), help="Delete the jobs in this state.")
+@click.pass_obj
+def purge(settings: Settings, name: bytes, state: Literal["waiting", "delayed", "failed"] | None) -> None:
+    """Delete the jobs that are waiting or delayed, and print their number.
+
+    \b
+    Example:
+      kv-client queue purge thumbnails --state failed
+    """
+    render.print_number("purged", settings.connect().queue(name).purge(state), settings.output)
+
+
+@queue.command(name="retry-all")
+@NAME_ARGUMENT
+@click.pass_obj
+def retry_all(settings: Settings, name: bytes) -> None:
+    """Give each job that was set aside new attempts, and print their number.
+
+    \b
+    Example:
+      kv-client queue retry-all thumbnails
+    """
+    render.print_number("retried", settings.connect().queue(name).retry_all(), settings.output)
 
 
 @queue.command()
@@ -211,7 +302,7 @@ def unschedule(settings: Settings, name: bytes, schedule: str) -> None:
 
 @queue.command()
 @NAME_ARGUMENT
-@click.argument("job_id", type=click.IntRange(0, 2**64 - 1), metavar="ID")
+@click.argument("job_id", type=_JOB_ID, metavar="ID")
 @click.option("--discard", is_flag=True, help="Delete the job instead.")
 @click.pass_obj
 def retry(settings: Settings, name: bytes, job_id: int, *, discard: bool) -> None:

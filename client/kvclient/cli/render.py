@@ -100,7 +100,7 @@ def print_by_id(values: dict[str, bytes], output: str | None) -> None:
     print_records([{"id": id_, "value": value} for id_, value in values.items()], output)
 
 
-def print_records(records: Sequence[dict[str, Any]], output: str | None) -> None:
+def print_records(records: Iterable[dict[str, Any]], output: str | None) -> None:
     """Print the escaped fields of one record per line. Each has bytes as its `value`."""
     if output == "json":
         _print_json([record | {"value": _base64(record["value"])} for record in records])

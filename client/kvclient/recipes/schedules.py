@@ -1,7 +1,8 @@
 """Schedules, which add a job to a queue once per period.
 
     NAME/schedules/SCHEDULE      the rule as a line of JSON, followed by the jobs' value
-    NAME/timers/TIME/SCHEDULE    exists for the next due time, in Unix milliseconds
+    NAME/timers/TIME/SCHEDULE    exists for the next due time of a cron rule, in Unix milliseconds
+    NAME/periods/TIME/SCHEDULE   the same for a periodic rule, on the cluster's steady clock, which counts elapsed time
 
 Each client that has set a schedule of the queue, or asked it for a job, follows the timers. One transaction replaces a
 due timer and adds the job, so only one client succeeds. Replicas could not do this, since their time zone data differs.
@@ -16,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Generic
+from typing import Any, Final, Generic, NamedTuple
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
@@ -72,6 +73,36 @@ def next_due_ms(due_ms: int, now_ms: int, *, every_s: float | None, cron: str | 
         ) from None
 
 
+class _Timer(NamedTuple):
+    key: bytes  # without the queue's prefix
+    due_ms: int
+    name: bytes
+
+    def now_ms(self, clocks: QueueStatsResponse) -> int:
+        """Return the time on this timer's clock."""
+        return clocks.steady_ms if self.key.startswith(b"periods/") else clocks.now_ms
+
+    def left_ms(self, clocks: QueueStatsResponse) -> int:
+        return self.due_ms - self.now_ms(clocks)
+
+
+def _next_timer(name: bytes, rule: dict[str, Any], clocks: QueueStatsResponse, *, since_ms: int) -> _Timer:
+    """Return a rule's first timer in the future, where periods count from `since_ms` ago."""
+    part, now_ms = (b"periods", clocks.steady_ms) if rule["every_s"] else (b"timers", clocks.now_ms)
+    due_ms = next_due_ms(now_ms - since_ms, now_ms, **rule)
+    return _Timer(b"%b/%015d/%b" % (part, due_ms, name), due_ms, name)
+
+
+def _parse(stored: bytes) -> tuple[dict[str, Any], dict[str, Any], bytes]:
+    """Return a schedule's rule, the options of its jobs, and their value. Raise ValueError if it is malformed."""
+    line, _, value = stored.partition(b"\n")
+    try:
+        fields = json.loads(line)
+        return {key: fields[key] for key in ("every_s", "cron", "timezone")}, dict(fields.get("job", {})), value
+    except (KeyError, TypeError) as error:
+        raise ValueError(f"not a schedule: {error!r}") from None
+
+
 class Scheduler:
     """Changes and follows the schedules of one queue. Its methods run on the client's event loop."""
 
@@ -91,24 +122,43 @@ class Scheduler:
         return await self._connections.run_unary(calls.queue_stats(self._name), None)
 
     async def read(self) -> list[tuple[bytes, int, dict[str, Any], bytes]]:
-        """Return each schedule's name, due time, rule and value."""
-        stored = await self._connections.read_prefix(self._prefix + b"schedules/", (await self.stats()).header.revision)
-        found = [(name, due, stored[name].partition(b"\n")) for _, due, name in await self._timers() if name in stored]
-        return [(name, due_ms, json.loads(rule), value) for name, due_ms, (rule, _, value) in found]
+        """Return each schedule's name, due Unix time, rule and value, the next one first."""
+        clocks, found = await self.stats(), []
+        stored = await self._connections.read_prefix(self._prefix + b"schedules/", clocks.header.revision)
+        for timer in sorted(await self._timers(), key=lambda timer: timer.left_ms(clocks)):
+            if timer.name in stored:
+                rule, _, value = _parse(stored[timer.name])
+                found.append((timer.name, clocks.now_ms + timer.left_ms(clocks), rule, value))
+        return found
 
-    async def set(self, name: bytes, rule: dict[str, Any] | None, value: bytes = b"") -> bool:
-        """Create, change or, without a rule, remove a schedule. Return whether it existed."""
-        key, line = b"schedules/" + name, json.dumps(rule).encode() + b"\n"
+    async def set(
+        self, name: bytes, rule: dict[str, Any] | None, value: bytes = b"", options: dict[str, Any] | None = None
+    ) -> bool:
+        """Create, change or, without a rule, remove a schedule. Return whether it existed.
+
+        A job that is already due by the old rule is added.
+        """
+        key, has_fired = b"schedules/" + name, False
         while True:
-            now_ms, (old, txn) = (await self.stats()).now_ms, await self._begin(key)
-            timers = [timer for timer, _, owner in await self._timers() if owner == name]
+            clocks, (old, txn) = await self.stats(), await self._begin(key)
+            timers = [timer for timer in await self._timers() if timer.name == name]
+            overdue = [timer for timer in timers if timer.left_ms(clocks) <= 0]
+            if overdue and not has_fired:  # once, since a short period may be overdue again by then
+                has_fired = True
+                await self._fire(overdue[0], clocks)
+                continue
+            old_rule = None
+            with suppress(ValueError):
+                old_rule = _parse(old.value if old else b"")[0]
             if rule is None:
-                txn.then(Delete(key), *map(Delete, timers))
-            elif not (old and timers and old.value.startswith(line)):
-                new = b"timers/%015d/%b" % (next_due_ms(now_ms, now_ms, **rule), name)
-                txn.then(Put(key, line + value), Put(new, b""), *(Delete(timer) for timer in timers if timer != new))
-            elif old.value != line + value:
-                txn.then(Put(key, line + value))
+                txn.then(Delete(key), *(Delete(timer.key) for timer in timers))
+            else:
+                stored = json.dumps(rule | ({"job": options} if options else {})).encode() + b"\n" + value
+                if rule != old_rule or not timers:
+                    new = _next_timer(name, rule, clocks, since_ms=0)
+                    txn.then(Put(new.key, b""), *(Delete(timer.key) for timer in timers if timer != new))
+                if old is None or old.value != stored:
+                    txn.then(Put(key, stored))
             if await self._commit(txn, timers):
                 await self.start()
                 return old is not None
@@ -129,47 +179,50 @@ class Scheduler:
     async def _fire_due(self) -> float | None:
         """Return the seconds until the next call, or None if there are no schedules."""
         try:
-            timers, now_ms = await self._timers(), (await self.stats()).now_ms
-            if checks_all := abs(now_ms - self._checked_ms) > _CLOCK_ERROR_MS:
-                self._checked_ms = now_ms
-            times = [
-                await self._fire(key, due, name, now_ms) if due <= now_ms or checks_all else due
-                for key, due, name in timers
-            ]
+            timers, clocks, waits_ms = await self._timers(), await self.stats(), []
+            if checks_all := abs(clocks.now_ms - self._checked_ms) > _CLOCK_ERROR_MS:
+                self._checked_ms = clocks.now_ms
+            for timer in timers:
+                following = await self._fire(timer, clocks) if timer.left_ms(clocks) <= 0 or checks_all else timer
+                waits_ms.append(following.left_ms(clocks) if following else _REFRESH_S * 1000)
         except KvError as error:
             logger.info("cannot follow schedules", extra={"queue": self._name, "error": str(error)})
             return _RETRY_S
-        return (min(times) - now_ms) / 1000 if times else None
+        return min(waits_ms) / 1000 if waits_ms else None
 
-    async def _fire(self, timer: bytes, due_ms: int, name: bytes, now_ms: int) -> float:
-        """Add the job of a due timer, unless another client is faster. Return the next due time.
+    async def _fire(self, timer: _Timer, clocks: QueueStatsResponse) -> _Timer | None:
+        """Add the job of a due timer, unless another client is faster. Return the next timer, if there is one.
 
         A timer that is more than two periods away was set while the clocks were ahead, and counts as due.
         """
-        (stored, txn), next_ms = await self._begin(key := b"schedules/" + name), now_ms + _REFRESH_S * 1000
+        (stored, txn), following = await self._begin(key := b"schedules/" + timer.name), None
         if stored:
-            rule, _, value = stored.value.partition(b"\n")
             try:
-                after: Callable[[int], int] = partial(next_due_ms, due_ms, **json.loads(rule))
-                if now_ms < due_ms <= after(after(now_ms + _CLOCK_ERROR_MS)):
-                    return due_ms
-                next_ms = after(now_ms)
+                rule, options, value = _parse(stored.value)
+                after: Callable[[int], int] = partial(next_due_ms, timer.due_ms, **rule)
+                if timer.now_ms(clocks) < timer.due_ms <= after(after(timer.now_ms(clocks) + _CLOCK_ERROR_MS)):
+                    return timer
+                following = _next_timer(timer.name, rule, clocks, since_ms=-timer.left_ms(clocks))
+                job = QueueOperation(QueueOp(name=self._name, value=value, **options))
             except (ValueError, TypeError, OverflowError) as error:  # another client may know the time zone
                 logger.warning("cannot use a schedule", extra={"key": self._prefix + key, "error": str(error)})
-                return next_ms
-            job = QueueOperation(QueueOp(name=self._name, value=value))
-            txn.then(Put(b"timers/%015d/%b" % (next_ms, name), b""), job)
-        await self._commit(txn.then(Delete(timer)), [timer])
-        return next_ms
+                return None
+            txn.then(Put(following.key, b""), job)
+        await self._commit(txn.then(Delete(timer.key)), [timer])
+        return following
 
     async def _begin(self, key: bytes) -> tuple[KeyValue | None, TransactionBuilder[bytes]]:
         """Read a key, and start a transaction that requires it to be unchanged."""
         kv = await self._connections.run(calls.get(self._prefix + key), None)
         return kv, TransactionBuilder(self._prefix).when(Compare.mod(key) == (kv.mod_revision if kv else 0))
 
-    async def _commit(self, txn: TransactionBuilder[bytes], timers: list[bytes]) -> bool:
-        return bool(await self._connections.run(calls.transaction(txn.when(*map(Compare.exists, timers))), None))
+    async def _commit(self, txn: TransactionBuilder[bytes], timers: list[_Timer]) -> bool:
+        txn.when(*(Compare.exists(timer.key) for timer in timers))
+        return bool(await self._connections.run(calls.transaction(txn), None))
 
-    async def _timers(self) -> list[tuple[bytes, int, bytes]]:
-        matches = map(_TIMER.fullmatch, await self._connections.read_prefix(self._prefix + b"timers/"))
-        return [(b"timers/" + match[0], int(match[1]), match[2]) for match in matches if match]
+    async def _timers(self) -> list[_Timer]:
+        timers = []
+        for part in (b"timers/", b"periods/"):  # the order in which an older periodic timer moves
+            matches = map(_TIMER.fullmatch, await self._connections.read_prefix(self._prefix + part))
+            timers += [_Timer(part + match[0], int(match[1]), match[2]) for match in matches if match]
+        return timers

@@ -8,18 +8,19 @@ import asyncio
 import inspect
 import math
 import os
-import re
 import secrets
 import sys
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, tzinfo
 from functools import partial, wraps
-from traceback import format_exception_only
-from typing import Any, Final, Generic, Self, TypeVar, cast
+from traceback import format_exception, format_exception_only
+from typing import Any, Final, Generic, Literal, Protocol, Self, TypeVar, cast, get_args
+from urllib.parse import quote
 
 from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
+from kvproto.queue_pb2 import QueueListRequest, QueueWaitResponse
 
 from kvclient import errors
 from kvclient._connection import calls
@@ -35,20 +36,33 @@ from kvclient.model.transaction import Operation, QueueOperation, TransactionBui
 from kvclient.model.values import Codec, decode_txn, decode_value, encode_value
 from kvclient.recipes.locks import reserved_range
 from kvclient.recipes.schedules import Schedule, Scheduler
+from kvclient.recipes.worker import Claims
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
-DEFAULT_ATTEMPTS: Final = 5
-DEFAULT_BACKOFF_S: Final = 10.0
+JobState = Literal["waiting", "delayed", "taken", "failed"]
+
+_DEFAULTS: Final = {"attempts_max": 5, "backoff_ms": 10_000}
 _BACKOFF_MAX_MS: Final = 3_600_000
 _DURATION_MAX_S: Final = 100 * 365 * 86_400
 _LONG_CALL_S: Final = 60.0  # the limit of one wait for a job, and of the retries of `finish`
+_CLOSE_WAIT_S: Final = 3.0  # for the release of the jobs; this outlasts an election
+_POLL_S: Final = 0.1  # how often a waiting call looks at what other threads may change
+_SUSPECT_CHECK_S: Final = 1.0  # how often a worker that waits to take a suspect asks whether it is still there
+_TIME_LIMIT_MARGIN_S: Final = 0.5  # a claim outlasts the time limit by this, so that the worker can report the overrun
 _ERROR_BYTES_MAX: Final = 1024
+_TRACEBACK_BYTES_MAX: Final = 3071  # with the error and a separator, what the cluster stores
 _SCHEDULE_BYTES_MAX: Final = 1 << 20  # leaves room for the rest of the transaction that adds the job
-_ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) [^\n]*\n(.*)", re.DOTALL)
 # `ResourceExhausted` means that too many large jobs were taken at once.
 _TRANSIENT: Final = (errors.Unavailable, errors.DeadlineExceeded, errors.UnknownOutcome, errors.ResourceExhausted)
+
+
+class StopSignal(Protocol):
+    """What can end a wait for a job, such as a `threading.Event` or an `asyncio.Event`."""
+
+    def is_set(self) -> bool:
+        """Return whether to stop."""
 
 
 def _to_ms(name: str, duration: Duration | None, *, least_s: float = 0) -> int:
@@ -57,8 +71,62 @@ def _to_ms(name: str, duration: Duration | None, *, least_s: float = 0) -> int:
     return math.ceil(seconds * 1000)
 
 
-def _describe(error: BaseException | None) -> str:
-    return "".join(format_exception_only(error)).strip()
+def _to_state(state: str, allowed: Sequence[str]) -> "QueueOp.State":
+    if state not in allowed:
+        raise ValueError(f"state must be None or one of {', '.join(allowed)}, not {state!r}")
+    return cast("QueueOp.State", QueueOp.State.Value(state.upper()))
+
+
+def _check_job_id(job_id: int) -> int:
+    if not isinstance(job_id, int) or not 0 <= job_id < 2**64:
+        raise ValueError(f"job_id must be a number that `put` has returned, not {job_id!r}")
+    return job_id
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the members of an exception group and its subgroups, or else the exception itself."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for member in error.exceptions for leaf in _leaves(member)]
+    return [error]
+
+
+def _is_interruption(error: BaseException) -> bool:
+    if isinstance(error, SystemExit):
+        return error.code in (None, 0)
+    return isinstance(error, KeyboardInterrupt | asyncio.CancelledError | GeneratorExit)
+
+
+def _describe(error: str | BaseException) -> bytes:
+    """Return a summary and, after a zero byte, the traceback of an exception."""
+
+    def encode(text: str) -> bytes:
+        return text.strip().replace("\0", "\\0").encode(errors="replace")
+
+    if not isinstance(error, BaseException):
+        return encode(str(error))[:_ERROR_BYTES_MAX]
+    parts = [error, *_leaves(error)] if isinstance(error, BaseExceptionGroup) else [error]
+    share_bytes = max(_ERROR_BYTES_MAX // len(parts) - 1, 64)
+    summary = b"\n".join(encode("".join(format_exception_only(part)))[:share_bytes] for part in parts[:64])
+    for frames in (None, -8, -3, -1):  # keep the innermost frames of each exception
+        if len(traceback := encode("".join(format_exception(error, limit=frames)))) <= _TRACEBACK_BYTES_MAX:
+            break
+    else:
+        half = _TRACEBACK_BYTES_MAX // 2 - 3
+        traceback = traceback[:half] + b"\n...\n" + traceback[-half:]
+    return summary[:_ERROR_BYTES_MAX] + b"\0" + traceback
+
+
+async def _unless_stopped(work: Coroutine[Any, Any, T], stop: StopSignal | None) -> T | None:
+    if stop is None:
+        return await work
+    task = asyncio.ensure_future(work)
+    try:
+        while not task.done() and not stop.is_set():
+            await asyncio.wait([task], timeout=_POLL_S)
+        return task.result() if task.done() else None
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
 def ends_attempt(method: F) -> F:
@@ -92,11 +160,22 @@ class QueueStats:
 
 
 @dataclass(frozen=True, slots=True)
-class FailedJob(Generic[V]):
-    """A job that was set aside after its `attempts`, with the last `error`."""
+class JobInfo(Generic[V]):
+    """A job in a listing.
 
+    Attributes:
+        attempts: How often it has been started, and not released.
+        error: Why the last attempt failed, in up to 1,024 bytes. It is empty while the job is taken.
+        traceback: Up to 3 KiB, if that was an exception.
+        due_in_s: Negative if it is waiting, and 0 if it has failed. For a taken job, the time left of its claim.
+    """
+
+    job_id: int
+    state: JobState
     attempts: int
     error: str
+    traceback: str = field(repr=False)
+    due_in_s: float
     _stored: tuple[Codec[V], bytes, bytes] = field(repr=False)
 
     @property
@@ -117,11 +196,11 @@ class AsyncQueue(Generic[V]):
         *,
         values: Codec[V],
         ttl: Duration,
-        attempts: int,
-        backoff: Duration,
+        attempts: int | None,
+        backoff: Duration | None,
         time_limit: Duration | None,
     ) -> None:
-        if not isinstance(attempts, int) or not 1 <= attempts < 10**9:
+        if attempts is not None and not (isinstance(attempts, int) and 1 <= attempts < 10**9):
             raise ValueError(f"attempts must be an integer of at least 1 and below a billion, not {attempts!r}")
         self._new_txn = new_txn
         self._dispatcher = dispatcher
@@ -129,15 +208,25 @@ class AsyncQueue(Generic[V]):
         self._on_loop = dispatcher.run_on_loop
         self._name = reserved_range(name, new_txn().namespace).key[:-1]
         self._scheduler = Scheduler(connections, self._name)
-        self._request = partial(QueueOp, name=self._name, attempts_max=attempts)
+        self._claims = Claims.of(connections, dispatcher)
+        self._given_name = to_bytes(name).decode(errors="surrogateescape")
+        self._request = partial(QueueOp, name=self._name)
         self._values = values
         self._ttl_s = _to_ms("ttl", to_lease_ttl_s(ttl)) / 1000
-        self._backoff_ms = _to_ms("backoff", backoff)
-        self._limit_s = math.inf if time_limit is None else _to_ms("time_limit", time_limit, least_s=0.001) / 1000
+        options = {
+            "attempts_max": attempts,
+            "backoff_ms": None if backoff is None else _to_ms("backoff", backoff),
+            "time_limit_ms": None if time_limit is None else _to_ms("time_limit", time_limit, least_s=0.001),
+        }
+        self._options: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
         self._has_reached_cluster = False
-        self._seems_empty = False  # if so, a worker waits first, which saves a write and respects earlier workers
-        self._held: set[AsyncJob[V]] = set()
-        self._renewer: asyncio.Task[None] | None = None
+        self._is_connected = False  # whether the last wait was answered
+        self._has_more = False  # if so, a worker asks for a job without first reading whether there is one
+
+    @property
+    def name(self) -> str:
+        """The name that was given to `Client.queue`."""
+        return self._given_name
 
     def __bool__(self) -> bool:
         raise TypeError("an asyncio queue has no truth value; test `await queue.size()` or `is not None` instead")
@@ -152,7 +241,7 @@ class AsyncQueue(Generic[V]):
         if unique is not None and not to_bytes(unique):
             raise ValueError("unique must be a non-empty key, or None")
         raw, key = encode_value(self._values, value), to_bytes(unique or b"")
-        return self._request(value=raw, duration_ms=_to_ms("delay", delay), unique=key)
+        return self._request(value=raw, duration_ms=_to_ms("delay", delay), unique=key, **self._options)
 
     async def put(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> int:
         """Add a job and return its id. Ids increase, but not by one.
@@ -164,22 +253,22 @@ class AsyncQueue(Generic[V]):
         Raises:
             UnknownOutcome: If the job may or may not have been added.
         """
-        result = await self._step(self._enqueue_request(value, delay, unique))
-        self._seems_empty = False
-        return result.job_id
+        return (await self._step(self._enqueue_request(value, delay, unique))).job_id
 
-    def get(self, *, timeout: Duration | None = None) -> "AsyncJob[V]":
+    def get(self, *, timeout: Duration | None = None, stop: StopSignal | None = None) -> "AsyncJob[V]":
         """Take the job that has been due longest. With asyncio, use `async with` or `await`.
 
-        Once this queue has reached the cluster, the call outlasts outages.
+        Once this queue has reached the cluster, the call outlasts outages. A job that may have killed its workers runs
+        alone: the call then waits for the other jobs of this process to end, and later calls wait for that job.
 
         Args:
             timeout: How long to wait for a job: 0 not at all, and None without limit.
+            stop: An event that ends the wait within 0.1 s. While it is set, no job is taken.
 
         Raises:
-            QueueEmpty: If there is no job within `timeout`.
+            QueueEmpty: If there is no job within `timeout`, or `stop` is set.
         """
-        return AsyncJob(self, wait_s=to_wait_s(timeout))
+        return AsyncJob([self], timeout=timeout, stop=stop)
 
     async def stats(self) -> QueueStats:
         """Count the jobs. One that awaits its next attempt is delayed, and one whose worker has died is waiting."""
@@ -191,25 +280,76 @@ class AsyncQueue(Generic[V]):
         stats = await self.stats()
         return stats.waiting + stats.delayed + stats.taken
 
-    async def failed(self) -> dict[int, FailedJob[V]]:
-        """Return the jobs that have used up their attempts, by id."""
-        prefix, jobs = self._name + b"/", {}
-        revision = (await self._on_loop(self._scheduler.stats())).header.revision
-        for number, text in (await self._on_loop(self._connections.read_prefix(prefix + b"failed/", revision))).items():
-            if len(number) == 19 and number.isdigit():
-                kv = await self._run(calls.get(key := prefix + b"values/" + number, revision=revision))
-                attempts, error = entry.groups() if (entry := _ENTRY.match(text)) else (b"0", b"")
-                stored = self._values, key, kv.value if kv else text  # as it was stored before cluster version 8
-                jobs[int(number)] = FailedJob(int(attempts), error.decode(errors="replace"), stored)
-        return jobs
+    async def jobs(self, state: JobState | None = None, *, page_size: int = 500) -> AsyncIterator[JobInfo[V]]:
+        """Iterate over the jobs in a state, or all. One that changes its state meanwhile may be missed or repeated.
+
+        Args:
+            state: `"waiting"`, `"delayed"`, `"taken"` or `"failed"`.
+            page_size: The most jobs per request. A page also ends at 1,000 jobs or about 1 MiB.
+        """
+        if not isinstance(page_size, int) or page_size < 1:
+            raise ValueError(f"page_size must be an integer of at least 1, not {page_size!r}")
+        request = QueueListRequest(name=self._name, limit=min(page_size, 2**31))
+        if state is not None:
+            request.state = _to_state(state, get_args(JobState))
+        while True:
+            page = await self._on_loop(self._connections.run_unary(calls.queue_list(request), None))
+            for job in page.jobs:
+                error, _, traceback = job.error.decode(errors="replace").partition("\0")
+                stored = self._values, b"%b/values/%019d" % (self._name, job.job_id), job.value
+                found = cast("JobState", QueueOp.State.Name(job.state).lower())
+                yield JobInfo(job.job_id, found, job.attempts, error, traceback, job.due_in_ms / 1000, stored)
+            if not page.place:
+                return
+            request.after = page.place
+
+    async def cancel(self, job_id: int) -> bool:
+        """Delete a job that is waiting or delayed. Return False if there is no such job."""
+        find, tried = calls.queue_list(QueueListRequest(name=self._name, job_id=_check_job_id(job_id))), None
+        while job_id:  # until it is found in the same place twice, since it may move between the two calls
+            place = (await self._on_loop(self._connections.run_unary(find, None))).place
+            if not place or place == tried:
+                break
+            if (await self._step(self._request(action="CANCEL", place=place))).job_id:
+                return True
+            tried = place
+        return False
+
+    async def purge(self, state: Literal["waiting", "delayed", "failed"] | None = None) -> int:
+        """Delete the jobs in a state, by default the waiting and the delayed ones, and return their number.
+
+        This takes one transaction per 128 jobs. Jobs that are added meanwhile may be deleted too.
+        """
+        count = 0
+        for each in ("delayed", "waiting") if state is None else (state,):
+            request = self._request(action="PURGE", state=_to_state(each, ("waiting", "delayed", "failed")))
+            count += await self._change_pages(request, count_max=getattr(await self.stats(), each))
+        return count
+
+    async def failed(self) -> dict[int, JobInfo[V]]:
+        """Return the jobs that were set aside, by id."""
+        return {job.job_id: job async for job in self.jobs("failed")}
 
     async def retry(self, job_id: int) -> bool:
         """Make a failed job due now, with new attempts. Return False if there is no such job."""
-        return bool((await self._step(self._request(action="RETRY", job_id=job_id))).job_id)
+        return bool((await self._step(self._request(action="RETRY", job_id=_check_job_id(job_id)))).job_id)
+
+    async def retry_all(self) -> int:
+        """Do the same as `retry` for each failed job, and return their number."""
+        return await self._change_pages(self._request(action="RETRY_ALL"), count_max=(await self.stats()).failed)
 
     async def discard(self, job_id: int) -> bool:
         """Delete a failed job. Return False if there is no such job."""
-        return bool((await self._step(self._request(action="DISCARD", job_id=job_id))).job_id)
+        return bool((await self._step(self._request(action="DISCARD", job_id=_check_job_id(job_id)))).job_id)
+
+    async def _change_pages(self, request: QueueOp, *, count_max: int) -> int:
+        count = 0
+        while count < count_max:  # or a fast producer could keep this going for ever
+            result = await self._step(request)
+            count, request.place = count + result.count, result.place
+            if not result.has_more:
+                break
+        return count
 
     async def schedule(
         self,
@@ -237,7 +377,7 @@ class AsyncQueue(Generic[V]):
             raise ValueError(f"the value of a schedule may have {_SCHEDULE_BYTES_MAX} bytes, not {len(raw)}")
         every_s = None if every is None else _to_ms("every", every, least_s=0.1) / 1000
         rule = {"every_s": every_s, "cron": cron, "timezone": str(timezone)}
-        await self._on_loop(self._scheduler.set(to_bytes(name), rule, raw))
+        await self._on_loop(self._scheduler.set(to_bytes(name), rule, raw, self._options))
 
     async def unschedule(self, name: str) -> bool:
         """Remove a schedule, but not the jobs that it has added. Return False if there is no such schedule."""
@@ -260,43 +400,40 @@ class AsyncQueue(Generic[V]):
         self._has_reached_cluster = True
         return response.responses[0].response_queue
 
-    async def _wait(self, wait_s: float) -> None:
+    async def _wait(self, names: list[bytes], wait_s: float) -> QueueWaitResponse:
         """Wait in line at the node that this client prefers, which is normally the leader."""
-        context, call = self._connections.context, calls.queue_wait(self._name, wait_s)
-        endpoint = context.endpoints[context.preferred_endpoint_index % len(context.endpoints)]
-        outcome = await self._connections.call_endpoint(call, endpoint, wait_s + context.timeout_s, is_long_poll=True)
-        if isinstance(outcome, Failure):
-            with suppress(errors.KvError):  # a call that fails over, so that the next wait finds a working node
-                await self._connections.run_unary(calls.queue_stats(self._name), min(wait_s, context.timeout_s))
+        connections, context = self._connections, self._connections.context
+        if wait_s and self._is_connected:
+            endpoint = context.endpoints[context.preferred_endpoint_index % len(context.endpoints)]
+            call = calls.queue_wait(names, wait_s)
+            outcome = await connections.call_endpoint(call, endpoint, wait_s + context.timeout_s, is_long_poll=True)
+            if not isinstance(outcome, Failure):
+                return outcome
+            self._is_connected = False
             await asyncio.sleep(RETRY_INTERVAL_S)
-
-    async def _start_renewing(self) -> None:
-        if not self._connections.is_running(self._renewer):
-            self._renewer = self._connections.spawn(self._renew_held_jobs())
-
-    async def _renew_held_jobs(self) -> None:
-        with suppress(asyncio.CancelledError):  # otherwise the task keeps a traceback that holds connections
-            self._renewer = None  # before each check, because another thread may add a job right after it
-            while self._held:
-                self._renewer, before = asyncio.current_task(), self._held.copy()
-                await asyncio.sleep(self._ttl_s / 4)
-                await asyncio.gather(*(job._renew() for job in before & self._held))
-                self._renewer = None
+        # This call fails over, so that the next wait finds a working node.
+        response = await connections.run_unary(calls.queue_wait(names, 0), None, cluster_id=context.cluster.id)
+        self._is_connected = True
+        return response
 
 
 class AsyncJob(Generic[V]):
     """The asyncio version of `Job`. Cancelling its `async with` block releases it the first time, then fails it."""
 
-    def __init__(self, queue: AsyncQueue[V], *, wait_s: float | None) -> None:
-        self._queue = queue
-        self._wait_s = math.inf if wait_s is None else wait_s
-        self._request = partial(queue._request, token=secrets.randbits(63) + 1)
+    def __init__(self, queues: Sequence[AsyncQueue[V]], *, timeout: Duration | None, stop: StopSignal | None) -> None:
+        if stop is not None and not callable(getattr(stop, "is_set", None)):
+            raise TypeError(f"stop must be an event, such as a threading.Event, not {stop!r}")
+        self._queues = list(queues)
+        self._queue = queues[0]  # the one that was last asked
+        self._wait_s = math.inf if (wait_s := to_wait_s(timeout)) is None else wait_s
+        self._stop = stop
+        self._claim = _Claim(self._queue)
         self._taken: QueueResult | None = None
         self._pid = os.getpid()
-        self._limit_at = math.inf
-        self._may_hold = False  # whether the cluster may have a job under this token
+        self._may_hold = False  # whether the cluster may have a job under the claim's token
         self._requested_end: str | None = None  # the latest of "finish", "fail" and "release" that was called
-        self._failure = ""  # the text given to `fail`, or the error of `finish`
+        self._failure = b""  # what was given to `fail`, or the error of `finish`
+        self._is_final = False  # whether `fail` was told not to retry
 
     @property
     def job_id(self) -> int:
@@ -315,9 +452,30 @@ class AsyncJob(Generic[V]):
         return self._require_taken().attempt
 
     @property
+    def queue_name(self) -> str:
+        """The name of the queue that the job is from."""
+        self._require_taken()
+        return self._queue.name
+
+    @property
+    def idempotency_key(self) -> str:
+        """A text that is the same in all attempts, and that no other job of any queue in this store has."""
+        return f"{quote(self._queue._name)}/{self.job_id}"
+
+    @property
+    def is_redelivered(self) -> bool:
+        """Whether a worker has had the job before, even if it released it."""
+        return self._require_taken().is_redelivered
+
+    @property
+    def time_limit_s(self) -> float | None:
+        """The time limit of the job, or else of the worker."""
+        return self._require_taken().time_limit_ms / 1000 or None
+
+    @property
     def is_held(self) -> bool:
         """False once the attempt has ended or passed its time limit, or another worker is known to have the job."""
-        return self in self._queue._held and clock() < self._limit_at and self._pid == os.getpid()
+        return self._claim.is_held and self._pid == os.getpid()
 
     def __bool__(self) -> bool:
         advice = "test `is not None` instead; with asyncio, start it with `await` or `async with`"
@@ -333,7 +491,10 @@ class AsyncJob(Generic[V]):
         try:
             await self._take()
         except BaseException:
-            await self._abandon(None)
+            try:
+                await self._abandon(None)
+            finally:
+                self._claim.end()
             raise
         return self
 
@@ -350,7 +511,7 @@ class AsyncJob(Generic[V]):
                 if self._requested_end == "release":
                     await self.release()
                 else:
-                    await self.fail(self._failure or f"the call of {self._requested_end} did not complete")
+                    await self._fail(self._failure or _describe(f"the call of {self._requested_end} did not complete"))
 
     @ends_attempt
     async def finish(self, *operations: Operation[Any]) -> TxnResult[Any]:
@@ -369,17 +530,28 @@ class AsyncJob(Generic[V]):
             raise
 
     @ends_attempt
-    async def fail(self, error: str | BaseException = "failed by the worker") -> None:
-        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`."""
-        self._failure = _describe(error) if isinstance(error, BaseException) else str(error)
-        first_ms = self._queue._backoff_ms
-        wait_ms = max(first_ms, min(first_ms << min(self.attempt - 1, 32), _BACKOFF_MAX_MS))
-        await self._end("FAIL", value=self._failure.encode(errors="replace")[:_ERROR_BYTES_MAX], duration_ms=wait_ms)
+    async def fail(self, error: str | BaseException = "failed by the worker", *, retry: bool = True) -> None:
+        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`.
+
+        Args:
+            retry: If False, set the job aside at once.
+        """
+        self._failure, self._is_final = _describe(error), not retry
+        await self._fail(self._failure)
 
     @ends_attempt
-    async def release(self) -> None:
-        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`."""
-        await self._end("RELEASE")
+    async def release(self, *, keep_place: bool = False) -> None:
+        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`.
+
+        Args:
+            keep_place: Return it to where it was instead, which is normally the front.
+        """
+        await self._end("RELEASE", keeps_place=keep_place)
+
+    async def _fail(self, failure: bytes) -> None:
+        taken, attempts_max = self._require_taken(), (_DEFAULTS | self._queue._options)["attempts_max"]
+        wait_ms = max(taken.backoff_ms, min(taken.backoff_ms << min(taken.failures, 32), _BACKOFF_MAX_MS))
+        await self._end("FAIL", value=failure, duration_ms=wait_ms, attempts_max=attempts_max, is_final=self._is_final)
 
     def _note_requested_end(self, method_name: str) -> None:
         self._requested_end = method_name
@@ -392,7 +564,10 @@ class AsyncJob(Generic[V]):
         self, action: str, *operations: Operation[Any], timeout_s: float | None = None, **fields: Any
     ) -> TxnResult[Any]:
         self._require_open()
-        queue, step = self._queue, self._request(action=action, job_id=self.job_id if self._taken else 0, **fields)
+        queue, step = (
+            self._queue,
+            self._claim.request(action=action, job_id=self.job_id if self._taken else 0, **fields),
+        )
         try:
             if operations:
                 txn = queue._new_txn().then(QueueOperation(step), *operations)
@@ -402,77 +577,142 @@ class AsyncJob(Generic[V]):
                 response = await queue._run(calls.queue_step(step), timeout_s)
                 result = TxnResult(succeeded=True, results=(), revision=response.header.revision)
         finally:
-            queue._held.discard(self)
+            self._claim.end()
         self._may_hold = False
         return result
 
     async def _abandon(self, error: BaseException | None) -> None:
         """Fail the job after an error, and release it after an interrupt. At worst it returns after the TTL."""
-        if self._must_end():
-            has_failed = error.code not in (None, 0) if isinstance(error, SystemExit) else isinstance(error, Exception)
-            if isinstance(error, asyncio.CancelledError):
-                # A timeout looks the same as Ctrl-C or a shutdown, but only after a timeout does the client come back.
-                cancelled, job = self._queue._connections.cancelled_jobs, (self._queue._name, self.job_id)
-                has_failed = job in cancelled
-                cancelled.append(job)
-            with suppress(errors.KvError):
-                if has_failed:
-                    await self.fail(_describe(error))
-                else:
-                    self._requested_end = "release"
-                    await self._end("RELEASE", timeout_s=INTERRUPTED_WAIT_S)
+        if not self._must_end():
+            return
+        leaves = _leaves(error) if error is not None else []
+        has_failed = not all(map(_is_interruption, leaves))
+        if not has_failed and any(isinstance(leaf, asyncio.CancelledError | GeneratorExit) for leaf in leaves):
+            # A timeout looks the same as Ctrl-C or a shutdown, but only after a timeout does the client come back.
+            interrupted, job = self._queue._claims.interrupted, (self._queue._name, self.job_id)
+            has_failed = job in interrupted
+            interrupted.append(job)
+        with suppress(errors.KvError):
+            if has_failed and error is not None:
+                self._requested_end = "fail"
+                await self._fail(_describe(error))
+            else:
+                self._requested_end = "release"
+                await self._end("RELEASE", timeout_s=INTERRUPTED_WAIT_S, keeps_place=error is None)
 
     async def _take(self) -> None:
-        queue, deadline = self._queue, clock() + self._wait_s
-        should_wait = queue._seems_empty
-        while True:
-            if should_wait and (left_s := deadline - clock()) > 0:
-                await queue._on_loop(queue._wait(min(left_s, _LONG_CALL_S)))
-            result = await self._ask(deadline)
-            if result.next_timer_ms:
-                needs_timer = not result.job_id and result.next_timer_ms <= result.now_ms
-                if needs_timer or not queue._scheduler.is_running:
-                    await queue._on_loop(queue._scheduler.start())
-                if needs_timer:
-                    result = await self._ask(deadline)
-            if result.job_id:
-                return
-            if (should_wait := not result.has_more) and clock() >= deadline:
-                message = f"{to_printable(queue._name)}: no job within {self._wait_s} s"
-                endpoint = queue._connections.context.endpoints[0]
-                raise errors.QueueEmpty(code=errors.Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
+        deadline, worker, misses = clock() + self._wait_s, self._queue._claims.worker, 0
+        position = next((position for position, queue in enumerate(self._queues) if queue._has_more), None)
+        try:
+            while not self._is_stopped():
+                if position is None:
+                    position = await self._retrying(partial(self._wait_for_job, deadline), deadline)
+                if position is None or not await self._admit(deadline):
+                    position = None
+                    if clock() >= deadline:
+                        break
+                    continue
+                result = await self._ask(position, deadline)
+                if result.job_id:
+                    return
+                worker.set_draining(self._claim, is_draining=result.is_suspect)
+                if result.HasField("preferred"):
+                    position = result.preferred
+                elif result.is_suspect:
+                    if not await self._wait_until_idle(deadline):
+                        break
+                elif not result.has_more:
+                    position, misses = None, misses + 1
+                    if misses > 2:  # the node's clock may be a little ahead of the leader's
+                        await self._queue._on_loop(asyncio.sleep(RETRY_INTERVAL_S))
+        finally:
+            worker.set_draining(self._claim, is_draining=False)
+        names = ", ".join(to_printable(queue._name) for queue in self._queues)
+        problem = "the wait for a job was stopped" if self._is_stopped() else f"no job within {self._wait_s} s"
+        endpoint = self._queue._connections.context.endpoints[0]
+        raise errors.QueueEmpty(code=errors.Code.DEADLINE_EXCEEDED, message=f"{names}: {problem}", endpoint=endpoint)
 
-    async def _ask(self, deadline: float) -> QueueResult:
-        """Take a job if one is due. Asking again is safe, because one token gets at most one job."""
-        queue, self._may_hold = self._queue, True
-        request = self._request(action="TAKE", duration_ms=math.ceil(1000 * min(queue._ttl_s, queue._limit_s)))
+    def _is_stopped(self) -> bool:
+        return self._stop is not None and self._stop.is_set()
+
+    async def _retrying(self, call: Callable[[], Awaitable[T]], deadline: float) -> T:
         while True:
             try:
-                result = await queue._step(request)
-                break
+                result = await call()
             except _TRANSIENT:
-                if not queue._has_reached_cluster or clock() >= deadline:
+                if not any(queue._has_reached_cluster for queue in self._queues) or clock() >= deadline:
                     raise
-                await queue._on_loop(asyncio.sleep(RETRY_INTERVAL_S))
-        queue._seems_empty, self._may_hold = not result.has_more, bool(result.job_id)
-        if result.job_id:
-            self._taken, self._limit_at = result, clock() + queue._limit_s
-            self._requested_end = None
-            queue._held.add(self)
-            if not queue._connections.is_running(queue._renewer):
-                await queue._on_loop(queue._start_renewing())
-        return result
+                if self._may_hold and self._is_stopped():
+                    raise
+                await self._queue._on_loop(asyncio.sleep(RETRY_INTERVAL_S))
+            else:
+                self._queue._has_reached_cluster = True
+                return result
 
-    async def _renew(self) -> None:
-        queue = self._queue
-        with suppress(errors.KvError):  # the next renewal may get through
-            duration_ms = math.ceil(1000 * min(queue._ttl_s, self._limit_at - clock()))
-            if self.is_held:
-                with suppress(errors.JobLost):
-                    request = self._request(action="RENEW", duration_ms=duration_ms)
-                    await queue._connections.run(calls.queue_step(request), queue._ttl_s)
-                    return
-            queue._held.discard(self)
+    async def _wait_for_job(self, deadline: float) -> int | None:
+        """Return the position of the first queue that has a waiting job, or None if there is none yet."""
+        first, names = self._queues[0], [queue._name for queue in self._queues]
+        for wait_s in (min(max(0, deadline - clock()), _LONG_CALL_S), 0):
+            response = await first._on_loop(_unless_stopped(first._wait(names, wait_s), self._stop))
+            if response is None:
+                return None
+            for position in response.scheduled:
+                scheduler = self._queues[position]._scheduler
+                if position in response.overdue or not scheduler.is_running:
+                    await first._on_loop(scheduler.start())
+            if response.HasField("ready"):
+                return response.ready
+            if not response.overdue:  # otherwise a job has just been added
+                break
+        return None
+
+    async def _admit(self, deadline: float) -> bool:
+        """Wait until the worker may ask for a job, and return True, or False if the call is to end first."""
+        claims = self._queue._claims
+        while not self._is_stopped():
+            if claims.is_closed:
+                raise errors.ClientClosed
+            if claims.may_be_late:
+                await self._queue._on_loop(claims.renew_late())
+            if claims.admit(self._claim):
+                return True
+            if clock() >= deadline:
+                break
+            await self._queue._on_loop(asyncio.sleep(min(_POLL_S, deadline - clock())))
+        return False
+
+    async def _wait_until_idle(self, deadline: float) -> bool:
+        """Wait a while for the worker's other jobs to end. Return whether to ask again."""
+        worker, until = self._queue._claims.worker, min(deadline, clock() + _SUSPECT_CHECK_S)
+        while not worker.is_idle and clock() < until and not self._is_stopped():
+            await self._queue._on_loop(asyncio.sleep(min(_POLL_S, until - clock())))
+        return worker.is_idle or clock() < deadline
+
+    async def _ask(self, position: int, deadline: float) -> QueueResult:
+        """Take a job if one is due. Asking again is safe, because one token gets at most one job."""
+        self._may_hold, claim = True, self._claim
+        self._queue = claim.queue = queue = self._queues[position]
+        worker = queue._claims.worker
+        claim.is_liable = worker.liable is claim
+        request = claim.request(
+            action="TAKE",
+            duration_ms=math.ceil(1000 * queue._ttl_s),
+            is_liable=claim.is_liable,
+            accepts_suspect=worker.is_exclusive(claim),
+            preferred=[each._name for each in self._queues[:position]],
+            **_DEFAULTS | queue._options,
+        )
+        result = await self._retrying(partial(queue._step, request), deadline)
+        queue._has_more = result.has_more
+        if result.job_id:
+            self._taken, self._requested_end = result, None
+            await claim.hold(result)
+        else:
+            self._may_hold = False
+            claim.end()
+        if result.has_schedules and not queue._scheduler.is_running:
+            await queue._on_loop(queue._scheduler.start())
+        return result
 
     def _require_open(self) -> None:
         if not self._may_hold:
@@ -482,3 +722,79 @@ class AsyncJob(Generic[V]):
         if self._taken is None:
             raise RuntimeError("the job has not been taken yet; use async with or await")
         return self._taken
+
+
+class _Claim:
+    """The `kvclient.recipes.worker.Claim` of an `AsyncJob`."""
+
+    def __init__(self, queue: AsyncQueue[Any]) -> None:
+        self.queue = queue
+        self.is_liable = False
+        self.renew_at = self.late_at = self._limit_at = math.inf
+        self._has_job = False
+        self._token = secrets.randbits(63) + 1
+
+    def request(self, **fields: Any) -> QueueOp:
+        return self.queue._request(token=self._token, **fields)
+
+    @property
+    def is_held(self) -> bool:
+        return self._has_job and self in self.queue._claims and clock() < self._limit_at
+
+    async def hold(self, taken: QueueResult) -> None:
+        """Start renewing, and see to it that no job is blamed for what this one does, nor this one for another."""
+        queue, claims, now = self.queue, self.queue._claims, clock()
+        self._has_job, self._limit_at = True, now + (taken.time_limit_ms / 1000 or math.inf)
+        self._plan_renewal(now)
+        self.late_at = min(now + queue._ttl_s * 3 / 4, self._limit_at)
+        if not taken.is_suspect:
+            claims.worker.end_exclusion(self)
+        if claims.note_held(self):
+            await queue._on_loop(claims.restart_renewer())
+        liable = claims.worker.liable
+        if isinstance(liable, _Claim) and claims.worker.has_several:
+            with suppress(errors.ClientClosed):
+                await liable.queue._on_loop(liable._end_liability())
+
+    def end(self) -> None:
+        self.queue._claims.remove(self)
+
+    async def _end_liability(self) -> None:
+        worker, until = self.queue._claims.worker, clock() + INTERRUPTED_WAIT_S
+        while worker.liable is self and not self._has_job and clock() < until:  # noqa: ASYNC110 - another thread asks
+            await asyncio.sleep(0.005)
+        if worker.liable is self and not worker.is_exclusive(self):
+            self.is_liable = False
+            if self._has_job:
+                await self.renew()
+                worker.end_liability(self)
+
+    def _plan_renewal(self, now: float) -> None:
+        # Rounding lets the jobs that were taken at about the same time share a wake-up and a batch.
+        period_s = self.queue._ttl_s / 4
+        self.renew_at = min(now + period_s + -now % (period_s / 4), self._limit_at)
+
+    async def renew(self) -> None:
+        queue, now = self.queue, clock()
+        if self not in queue._claims:
+            return
+        if now >= self._limit_at - 0.001:  # timers may fire that early
+            self.end()
+            request = self.request(action="RENEW", is_liable=True)
+        else:
+            self._plan_renewal(now)
+            duration_s = min(queue._ttl_s, self._limit_at - now + _TIME_LIMIT_MARGIN_S)
+            request = self.request(action="RENEW", duration_ms=math.ceil(1000 * duration_s), is_liable=self.is_liable)
+        try:
+            await queue._connections.run(calls.queue_step(request), queue._ttl_s)
+        except errors.JobLost:
+            self.end()
+        except errors.KvError:
+            pass  # the next renewal may get through
+        self.late_at = min(max(self.late_at, now + queue._ttl_s * 3 / 4), self._limit_at)
+
+    async def release_at_close(self) -> None:
+        if clock() < self._limit_at:
+            with suppress(errors.KvError):  # at worst it returns after the TTL
+                request = self.request(action="RELEASE", keeps_place=True)
+                await self.queue._connections.run(calls.queue_step(request), _CLOSE_WAIT_S)

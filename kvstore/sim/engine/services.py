@@ -106,6 +106,10 @@ class SimulatedNode(ClientRequests):
         """Return fields for a response header, which no checker reads."""
         return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
 
+    def cluster_version(self) -> int:
+        """Return the cluster version in effect."""
+        return self.replica.cluster_version
+
     def add_apply_listener(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` after slots have been applied. Return a function that unsubscribes."""
         self._apply_listeners.append(listener)

@@ -19,7 +19,12 @@ def use_queue(client: Client, *, timeout_s: float) -> Script:
         action = rng.choice(
             ("FINISH", "FINISH", "FAIL", "RENEW", "RELEASE") if has_job else ("ENQUEUE", "TAKE", "TAKE")
         )
-        step = QueueOp(name=b"jobs", action=action, token=token, value=b"%d" % rng.getrandbits(32), attempts_max=2)
+        if not has_job and rng.random() < 0.04:
+            action = rng.choice(("PURGE", "RETRY_ALL"))
+        step = QueueOp(name=b"jobs", action=action, token=token, value=b"%d" % rng.getrandbits(32), state="WAITING")
+        step.attempts_max = rng.choice((0, 1, 4)) if action == "ENQUEUE" else 2
+        step.is_liable, step.accepts_suspect, step.keeps_place = (rng.random() < 0.5 for _ in range(3))
+        step.is_final = rng.random() < 0.1
         step.duration_ms = rng.choice((0, int(1000 * timeout_s)))
         count = RequestOp(request_increment=IncrementOp(key=b"steps", delta=1))
         txn = TxnRequest(success=[RequestOp(request_queue=step), count])

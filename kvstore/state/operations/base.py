@@ -25,12 +25,16 @@ ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Access(NamedTuple):
-    """The permissions that an operation needs on a key or, with `range_end` as in a request, on a range of keys."""
+    """The permissions that an operation needs on a key or, with `range_end` as in a request, on a range of keys.
+
+    `other_reads` has the start and end of any further range that it reads.
+    """
 
     key: bytes
     range_end: bytes
     reads: bool
     writes: bool
+    other_reads: tuple[tuple[bytes, bytes], ...] = ()
 
 
 class NewRow(NamedTuple):

@@ -210,7 +210,7 @@ class IncrementResult(_message.Message):
     def __init__(self, value: _Optional[int] = ...) -> None: ...
 
 class QueueOp(_message.Message):
-    __slots__ = ("action", "name", "value", "duration_ms", "unique", "token", "job_id", "attempts_max")
+    __slots__ = ("action", "name", "value", "duration_ms", "unique", "token", "job_id", "attempts_max", "backoff_ms", "time_limit_ms", "is_liable", "accepts_suspect", "preferred", "is_final", "keeps_place", "place", "state")
     class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ENQUEUE: _ClassVar[QueueOp.Action]
@@ -221,6 +221,9 @@ class QueueOp(_message.Message):
         RELEASE: _ClassVar[QueueOp.Action]
         RETRY: _ClassVar[QueueOp.Action]
         DISCARD: _ClassVar[QueueOp.Action]
+        CANCEL: _ClassVar[QueueOp.Action]
+        PURGE: _ClassVar[QueueOp.Action]
+        RETRY_ALL: _ClassVar[QueueOp.Action]
     ENQUEUE: QueueOp.Action
     TAKE: QueueOp.Action
     RENEW: QueueOp.Action
@@ -229,6 +232,21 @@ class QueueOp(_message.Message):
     RELEASE: QueueOp.Action
     RETRY: QueueOp.Action
     DISCARD: QueueOp.Action
+    CANCEL: QueueOp.Action
+    PURGE: QueueOp.Action
+    RETRY_ALL: QueueOp.Action
+    class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        ANY: _ClassVar[QueueOp.State]
+        WAITING: _ClassVar[QueueOp.State]
+        DELAYED: _ClassVar[QueueOp.State]
+        TAKEN: _ClassVar[QueueOp.State]
+        FAILED: _ClassVar[QueueOp.State]
+    ANY: QueueOp.State
+    WAITING: QueueOp.State
+    DELAYED: QueueOp.State
+    TAKEN: QueueOp.State
+    FAILED: QueueOp.State
     ACTION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -237,6 +255,15 @@ class QueueOp(_message.Message):
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
+    BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
+    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_LIABLE_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    PREFERRED_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_PLACE_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
     action: QueueOp.Action
     name: bytes
     value: bytes
@@ -245,23 +272,48 @@ class QueueOp(_message.Message):
     token: int
     job_id: int
     attempts_max: int
-    def __init__(self, action: _Optional[_Union[QueueOp.Action, str]] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., duration_ms: _Optional[int] = ..., unique: _Optional[bytes] = ..., token: _Optional[int] = ..., job_id: _Optional[int] = ..., attempts_max: _Optional[int] = ...) -> None: ...
+    backoff_ms: int
+    time_limit_ms: int
+    is_liable: bool
+    accepts_suspect: bool
+    preferred: _containers.RepeatedScalarFieldContainer[bytes]
+    is_final: bool
+    keeps_place: bool
+    place: bytes
+    state: QueueOp.State
+    def __init__(self, action: _Optional[_Union[QueueOp.Action, str]] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., duration_ms: _Optional[int] = ..., unique: _Optional[bytes] = ..., token: _Optional[int] = ..., job_id: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_ms: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., is_liable: bool = ..., accepts_suspect: bool = ..., preferred: _Optional[_Iterable[bytes]] = ..., is_final: bool = ..., keeps_place: bool = ..., place: _Optional[bytes] = ..., state: _Optional[_Union[QueueOp.State, str]] = ...) -> None: ...
 
 class QueueResult(_message.Message):
-    __slots__ = ("job_id", "now_ms", "value", "attempt", "has_more", "next_timer_ms")
+    __slots__ = ("job_id", "now_ms", "has_more", "value", "attempt", "failures", "is_redelivered", "is_suspect", "backoff_ms", "time_limit_ms", "has_schedules", "preferred", "count", "place")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
-    NEXT_TIMER_MS_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    IS_REDELIVERED_FIELD_NUMBER: _ClassVar[int]
+    IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
+    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    HAS_SCHEDULES_FIELD_NUMBER: _ClassVar[int]
+    PREFERRED_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
     job_id: int
     now_ms: int
+    has_more: bool
     value: bytes
     attempt: int
-    has_more: bool
-    next_timer_ms: int
-    def __init__(self, job_id: _Optional[int] = ..., now_ms: _Optional[int] = ..., value: _Optional[bytes] = ..., attempt: _Optional[int] = ..., has_more: bool = ..., next_timer_ms: _Optional[int] = ...) -> None: ...
+    failures: int
+    is_redelivered: bool
+    is_suspect: bool
+    backoff_ms: int
+    time_limit_ms: int
+    has_schedules: bool
+    preferred: int
+    count: int
+    place: bytes
+    def __init__(self, job_id: _Optional[int] = ..., now_ms: _Optional[int] = ..., has_more: bool = ..., value: _Optional[bytes] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., is_redelivered: bool = ..., is_suspect: bool = ..., backoff_ms: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., has_schedules: bool = ..., preferred: _Optional[int] = ..., count: _Optional[int] = ..., place: _Optional[bytes] = ...) -> None: ...
 
 class Compare(_message.Message):
     __slots__ = ("result", "target", "key", "version", "create_revision", "mod_revision", "value", "lease", "range_end")

@@ -31,7 +31,7 @@ from kvclient import (
 from kvclient._connection.session.engine import SessionEngine
 from kvclient.errors import Code, Unsupported
 from kvclient.recipes.schedules import next_due_ms
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, _Claim
 from kvclient.types import Job, QueueStats
 
 from kvstore.api import all_methods
@@ -90,7 +90,7 @@ def test_jobs_are_taken_in_order_with_three_commands_and_leave_nothing_behind(cl
     for job in jobs:
         with job:
             assert job.is_held
-    assert steps == {"ENQUEUE": 12, "TAKE": 12, "FINISH": 12}
+    assert steps == {"ENQUEUE": 12, "TAKE": 12, "FINISH": 12, "RENEW": 1}  # when the first job got company
     assert not client.get("", prefix=True)
 
 
@@ -327,7 +327,7 @@ async def test_delays_grow_until_a_job_is_set_aside(virtual_cluster) -> None:
 
 @one_node
 async def test_stalled_worker_finishes_unless_another_has_the_job(virtual_cluster, monkeypatch) -> None:
-    monkeypatch.setattr(AsyncJob, "_renew", lambda _: asyncio.sleep(0))  # as when the job holds the GIL
+    monkeypatch.setattr(_Claim, "renew", lambda _: asyncio.sleep(0))  # as when the job holds the GIL
     client = virtual_cluster.client()
     queue = client.queue("q", ttl=1)
     await queue.put("a")
@@ -412,16 +412,16 @@ async def test_worker_keeps_its_job_through_an_outage_longer_than_the_ttl(virtua
     for _ in range(2):
         await queue.put("job")
     alive, dead = await queue.get(), await other.get()
-    other._held.clear()
+    dead._claim.end()
     await virtual_cluster.kill(*nodes)
-    queue._held.clear()  # so that the other worker reaches the new leader first
+    alive._claim.end()  # so that the other worker reaches the new leader first
     await asyncio.sleep(3)
     await virtual_cluster.restart(*nodes)
     await virtual_cluster.settled()
     with pytest.raises(QueueEmpty):
         await other.get(timeout=0)
-    queue._held.add(alive)
-    await queue._start_renewing()
+    queue._claims.admit(alive._claim)
+    await queue._claims.restart_renewer()
     assert (await other.get(timeout=3)).job_id == dead.job_id
     await alive.finish()
 
@@ -458,7 +458,8 @@ async def test_job_wakes_one_worker_in_order_of_arrival(virtual_cluster, steps) 
 @one_node
 async def test_workers_that_are_woken_and_take_nothing_delay_a_job_only_briefly(virtual_cluster) -> None:
     queue = virtual_cluster.client().queue("q")
-    dead = asyncio.gather(*(queue._wait(60) for _ in range(30)))
+    queue._is_connected = True
+    dead = asyncio.gather(*(queue._wait([b"q"], 60) for _ in range(30)))
     await asyncio.sleep(0.05)
     alive = await start_waiting(queue)
     await queue.put("job")
@@ -481,7 +482,7 @@ async def test_cancelled_worker_returns_its_job_whenever_it_is_cancelled(virtual
         worker.cancel()
         with pytest.raises(asyncio.CancelledError):
             await worker
-        queue._connections.cancelled_jobs.clear()  # as in a new process
+        queue._claims.interrupted.clear()  # as in a new process
     assert steps["TAKE"] > 0
     assert (await queue.get(timeout=0)).attempt == 1
 

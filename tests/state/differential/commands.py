@@ -15,8 +15,10 @@ from kvproto.etcd.rpc_pb2 import QueueOp, RequestOp
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Noop, Payload, Value, make_acceptor_id
+from kvstore.state.apply import is_obsolete
 from kvstore.state.auth import ANONYMOUS, INTERNAL_CREDENTIAL
 from kvstore.state.intervals import Interval
+from kvstore.state.steady_clock import PLAUSIBLE_FROM_MS
 from kvstore.state.store import Store
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.accounts import auth_entry, enable_auth
@@ -38,11 +40,16 @@ _NESTING_MAX = 4  # of messages below an entry
 _USUAL_CHANCE = 0.99
 _CHANCES = {
     "range_end": 0.25,
+    "AuthRoleRevokePermissionRequest.range_end": 0.8,
     "revision": 0.3,
     "CompactionRequest.revision": 1.0,
     "PutRequest.lease": 0.25,
     "job_id": 0.1,
     "unique": 0.3,
+    "preferred": 0.2,
+    "place": 0.5,
+    **dict.fromkeys(["is_liable", "accepts_suspect", "is_final", "keeps_place", "time_limit_ms", "steady_ms"], 0.5),
+    "since_outage_ms": 0.2,
     "lease_if_missing": 0.7,
     "is_overdrawn": 0.7,
     "resets_time": 0.1,
@@ -71,7 +78,7 @@ class Generator:
         self._rng = Random(seed)
         self._store = store
         self._sequences: dict[int, int] = {}
-        self._time_ms = 1_000_000
+        self._time_ms = PLAUSIBLE_FROM_MS
         self._ballot = (1, 1)
         self._epoch = 0
 
@@ -79,7 +86,7 @@ class Generator:
         """Yield slots for ever. The caller applies each to the store before it takes the next."""
         while True:
             self._begin_phase()
-            yield Payload(CommandBatch(entries=self._preparation()).SerializeToString())
+            yield Payload(CommandBatch(entries=self._preparation(), version=LATEST_CLUSTER_VERSION).SerializeToString())
             for _ in range(_PHASE_SLOTS):
                 draw = self._rng.random()
                 if draw < 0.01:
@@ -138,6 +145,8 @@ class Generator:
         self._fill(batch, depth=-1)
         for entry in batch.entries:
             self._number(entry)
+        if is_obsolete(batch):
+            batch.version = LATEST_CLUSTER_VERSION
         # Without a session, or under an alarm, most commands are rejected before they reach anything.
         if len(self._store._sessions._sessions) < 2:
             batch.entries.add(open_session={})
@@ -165,14 +174,15 @@ class Generator:
     def _fill(self, message: Message, depth: int) -> None:
         rng, descriptor = self._rng, message.DESCRIPTOR
         message.SetInParent()
-        for oneof in descriptor.oneofs:
+        oneofs = [oneof for oneof in descriptor.oneofs if not oneof.name.startswith("_")]  # the others mean `optional`
+        for oneof in oneofs:
             members = [field for field in oneof.fields if depth < _NESTING_MAX or field.name != "request_txn"]
             weights = [self._weights.get(field.full_name, 1) for field in members]
             (chosen,) = rng.choices(members, weights)
             self._set(message, chosen, depth)
         for field in descriptor.fields:
             chance = self._chances.get(f"{descriptor.name}.{field.name}", self._chances.get(field.name, _USUAL_CHANCE))
-            if field.containing_oneof is None and rng.random() < chance:
+            if field.containing_oneof not in oneofs and rng.random() < chance:
                 self._set(message, field, depth)
 
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
@@ -213,6 +223,13 @@ class Generator:
                 return self._queue
             case "QueueOp", "value":
                 return self._value() if message.action == QueueOp.ENQUEUE else b"error"
+            case "QueueOp", "preferred":
+                return rng.choice(QUEUES)
+            case "QueueOp", "place":
+                keys = self._queue_keys(rng.choice((b"due", b"taken", b"failed")))
+                return rng.choice(keys).removeprefix(self._queue + b"/") if keys else b"due"
+            case "AuthRoleRevokePermissionRequest", name if rng.random() < 0.7:  # one that `enable_auth` grants
+                return {"role": "alice", "key": b"r/", "range_end": b"r0"}[name]
             case "CommandBatch", "version":
                 return rng.choice((0, *[LATEST_CLUSTER_VERSION] * 9))
             case "Origin", "round" | "acceptor_id":
@@ -243,13 +260,13 @@ class Generator:
                 return max(0, store.applied_end - rng.choice((0, 1, 3, 10)))
             case _, "job_id":
                 return rng.choice([int(key[-19:]) for key in self._queue_keys(b"values")] or [1])
-            case _, "time_ms":
+            case _, "time_ms" | "steady_ms":
                 return self._time_ms
             case _, "now_s" | "expires_at_s":
                 return store.applied_end + rng.randrange(20)
             case _, "elapsed_ms":
                 return rng.choice((10, 500, 2000))
-            case _, "duration_ms":
+            case _, "duration_ms" | "backoff_ms" | "time_limit_ms" | "since_outage_ms":
                 return rng.choice((0, 0, 0, 1, 100))
             case _, "size_bytes":
                 return rng.choice((0, 0, 0, 500, 100_000))

@@ -28,7 +28,6 @@ from kvstore.state.operations.base import NewRow
 from kvstore.state.permissions import flatten_txn
 from kvstore.state.results import PutBatchResult, Result
 from kvstore.state.store import Store
-from kvstore.system.versions import BOUNDED_QUEUES_VERSION
 from tests.state.differential.commands import LARGE_VALUE_BYTES, QUEUES, Generator
 from tests.state.helpers import collect_garbage, get, new_store, verify
 
@@ -174,8 +173,6 @@ def all_pairs(store: Store, **options: int) -> list[KeyValue]:
 
 def check_writes(batch: CommandBatch, store: Store, *, since_revision: int) -> None:
     """Check that a batch wrote no large value that it did not pay for, and in an overdrawn store only queues' keys."""
-    if batch.version < BOUNDED_QUEUES_VERSION:
-        return
     is_overdrawn = batch.quota_room.is_overdrawn and not batch.quota_room.size_bytes
     put_keys = set()
     for entry in batch.entries:
@@ -212,6 +209,7 @@ def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, 
         for other in others:
             where = f"seed {seed}, slot {slot}, {type(other).__name__}"
             assert other.apply(value) == results, f"the results differ at {where}: {batch}"
+            assert other.store.steady == store.steady, f"the clocks differ at {where}: {batch}"
             assert other.store.state_hash == store.state_hash, f"the hashes differ at {where}: {batch}"
         if archive is not None:
             archive.add(value, results)

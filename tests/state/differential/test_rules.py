@@ -48,8 +48,6 @@ def test_extensions_do_what_their_rules_say(monkeypatch) -> None:
 
     def checked(kind, rules, plan):
         def run(draft, request):
-            if not draft.version:  # an old log is replayed by the old rules
-                return plan(draft, request)
             response = check_plan(rules, plan, draft, request, read_lengths)
             succeeded.add(kind)
             return response

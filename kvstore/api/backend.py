@@ -121,7 +121,8 @@ class Backend(StateBackend, Protocol):
         """Renew leases through the leader. Each then lasts at least its TTL from the start of this call.
 
         Returns:
-            The TTL in seconds by lease id, or -1 for a lease that does not exist.
+            The TTL in seconds by lease id, or -1 for a lease that does not exist. It has at least one lease, but omits
+            those whose outcome takes longer, as when their revocation may be waiting to be applied. Ask again for them.
         """
 
     async def open_session(self, token_hash: bytes) -> int:

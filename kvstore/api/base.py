@@ -270,7 +270,7 @@ class Service:
 
         Args:
             request_units: What the requests count towards the window.
-            read_units: What the values that they read count, if that was measured and is not little.
+            read_units: What their scans and reads count, if that was measured and is not little.
         """
         window, units = account.scheduler.writes, request_units + read_units
         ticket = window.try_enter(account, units)

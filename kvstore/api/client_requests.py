@@ -164,7 +164,7 @@ class ClientRequests:
         await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
+        """Renew leases and return the TTLs in seconds of at least one of them, or -1 if it does not exist."""
         request_id = self._start_request(lambda: self.replica.keep_alive(lease_ids))
         return await self._renewals.wait(request_id, cancel=self.replica.cancel_keep_alive)
 

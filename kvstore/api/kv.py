@@ -44,13 +44,13 @@ from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_OPE
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.put_batch import merge_puts, split_result
 from kvstore.state.results import Rejection
-from kvstore.state.resumable import Resumable, finish
+from kvstore.state.resumable import Resumable, finish, with_cost
 from kvstore.state.txn import txn_is_readonly
 from kvstore.state.validation import check_cluster_version, check_delete_range, check_put, check_range, check_txn
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
-_CHEAP_SCAN_UNITS: Final = 3
+_WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
 _ENTRY_FIELDS: Final = {
     PutRequest: "put",
     DeleteRangeRequest: "delete_range",
@@ -285,20 +285,29 @@ class KvService(Service):
             if not request.prev_kv:
                 return 0
             request = TxnRequest(success=[RequestOp(request_delete_range=request)])
-        # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
-        dry_run = partial(
-            self._authorized, self._backend.store.dry_run_txn_in_steps, request, Context(credential=context.credential)
-        )
-        if (read_bytes := result_if_cheap(dry_run())) is not None:
-            return _CHEAP_SCAN_UNITS + write_units(0, read_bytes)
-        await self.wait_for_read_index(context)
+        dry_run = partial(self._dry_run, request, context.credential)
+        if (units := result_if_cheap(dry_run())) is not None:
+            return units
         try:
-            read_bytes = await self.pacer.run(dry_run, context.account)
+            measured_at = self._backend.store.applied_end
+            try:
+                return await self.pacer.run(dry_run, context.account)
+            except RequestRejected:  # only a rejection needs up-to-date state, which costs a round trip
+                await self.wait_for_read_index(context)
+                if self._backend.store.applied_end == measured_at:
+                    raise
+            return await self.pacer.run(dry_run, context.account)
         except LimitExceeded:
             raise
         except RequestRejected:
-            read_bytes = 0
-        return WINDOW_UNITS + write_units(0, read_bytes)  # so that a caller's expensive writes go one at a time
+            return WINDOW_UNITS  # its cost is unknown
+
+    def _dry_run(self, request: Message, credential: int) -> Resumable[int]:
+        """Return what a transaction counts towards the write window for its operations, scans and reads."""
+        # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
+        steps = self._authorized(self._backend.store.dry_run_txn_in_steps, request, Context(credential=credential))
+        work, (operations, read_bytes) = yield from with_cost(steps)
+        return write_units(operations + work // _WORK_PER_WRITE, read_bytes)
 
     async def read(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> T:
         """Authorize a range or read-only transaction, and run `steps(request)` on the local state.

@@ -5,9 +5,13 @@ their own to the log (`kvstore.replica.leases`).
 """
 
 import asyncio
+import math
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
-from contextlib import nullcontext
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import nullcontext, suppress
+from functools import partial
+from itertools import takewhile
 from typing import Any, Final
 
 from kvproto.command_pb2 import Entry
@@ -31,8 +35,8 @@ from kvstore.state.auth import PermissionDenied
 from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import Resumable
 
-PENDING_RENEWALS_MAX: Final = 1024
-"""A stream queues at most this many requests, and starts no new batch while this many batches are unanswered."""
+PENDING_RENEWALS_MAX: Final = 4096
+"""A stream is not read while this many of its requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
 
@@ -68,41 +72,15 @@ class LeaseService(Service):
         """
         # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
         leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
-        batches = _batch_requests(requests, context.account)
-        pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
-
-        def start(lease_ids: list[int]) -> asyncio.Task[Mapping[int, int]]:
-            task = context.account.spawn(self._renew(lease_ids, context))
-            pending[task] = lease_ids
-            return task
-
-        reader, is_open = asyncio.ensure_future(anext(batches, None)), True
+        stream = _RenewalStream(requests, partial(self._renew, context=context), context.account)
         try:
-            while is_open or pending:
-                may_read = is_open and len(pending) < PENDING_RENEWALS_MAX
-                futures: list[asyncio.Future[Any]] = [*pending, reader] if may_read else [*pending]
+            while not stream.is_finished:
                 with leader_guard():
-                    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
-                if may_read and reader.done():
-                    if (batch := reader.result()) is None:
-                        is_open = False
-                        continue
-                    task = start(batch)
-                    with leader_guard():
-                        await asyncio.wait([task], timeout=_ORDERING_TIMEOUT_S)
-                    if len(batch) > 1 and task.cancel():  # still running: renew one by one to isolate the slow lease
-                        for lease_id in pending.pop(task):
-                            start([lease_id])
-                    reader = asyncio.ensure_future(anext(batches, None))
-                for task in [task for task in pending if task.done()]:
-                    for lease_id in pending.pop(task):
-                        yield self._keep_alive_response(lease_id, max(task.result()[lease_id], 0))
+                    await stream.wait()
+                for lease_id, ttl_s in stream.take_answers():
+                    yield self._keep_alive_response(lease_id, max(ttl_s, 0))
         finally:
-            reader.cancel()
-            for task in pending:
-                task.cancel()
-            await asyncio.gather(reader, *pending, return_exceptions=True)
-            await batches.aclose()
+            await stream.close()
 
     async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
         if self._backend.store.auth.is_enabled:
@@ -168,33 +146,91 @@ class LeaseService(Service):
         return self._fill_header(response)
 
 
-async def _batch_requests(
-    requests: AsyncIterator[LeaseKeepAliveRequest], account: Account
-) -> AsyncGenerator[list[int]]:
-    """Read ahead in `requests`, and yield the lease ids received since the previous batch, at least one."""
-    queue: list[int] = []  # not the requests, which unknown fields can make large
-    changed, has_space = asyncio.Event(), asyncio.Event()
+class _RenewalStream:
+    """The renewals of one keep-alive stream, numbered in order of arrival.
 
-    async def read() -> None:
+    Those that arrive together start at once, without waiting for earlier ones. Only their number is limited, so slow
+    disks or distant nodes lower the rate of renewals no further than to `PENDING_RENEWALS_MAX` per delay.
+    """
+
+    def __init__(
+        self,
+        requests: AsyncIterator[LeaseKeepAliveRequest],
+        renew: Callable[[list[int]], Awaitable[Mapping[int, int]]],
+        account: Account,
+    ) -> None:
+        self._renew = renew
+        self._account = account
+        self._loop = asyncio.get_running_loop()
+        self._pending: OrderedDict[int, int] = OrderedDict()  # lease ids, until the response is sent
+        self._unstarted: dict[int, int] = {}  # those of them that the next task takes
+        self._ttls_s: dict[int, int] = {}  # for those of them that have been renewed
+        self._overtake_at = math.inf  # when `_ttls_s` stop waiting for earlier renewals
+        self._changed, self._has_space = asyncio.Event(), asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._failed: asyncio.Task[None] | None = None
+        self._spawn(self._read(requests))
+
+    @property
+    def is_finished(self) -> bool:
+        return not (self._tasks or self._pending or self._failed)
+
+    async def wait(self) -> None:
+        """Wait until there may be answers, or raise the error of reading or renewing."""
+        if self._failed is not None:
+            self._failed.result()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._overtake_at if self._ttls_s else None):
+                await self._changed.wait()
+        self._changed.clear()
+
+    def take_answers(self) -> list[tuple[int, int]]:
+        """Remove and return the id and TTL of each lease whose response is due."""
+        now = self._loop.time()
+        if now >= self._overtake_at:
+            numbers = sorted(self._ttls_s)
+        else:
+            numbers = list(takewhile(self._ttls_s.__contains__, self._pending))
+        answers = [(self._pending.pop(number), self._ttls_s.pop(number)) for number in numbers]
+        self._overtake_at = min(self._overtake_at, now + _ORDERING_TIMEOUT_S) if self._ttls_s else math.inf
+        self._has_space.set()
+        return answers
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        self._failed = None  # its traceback refers to this object
+        tasks, self._tasks = self._tasks, set()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _read(self, requests: AsyncIterator[LeaseKeepAliveRequest]) -> None:
+        number = 0
         async for request in requests:
-            queue.append(request.ID)
-            changed.set()
-            while len(queue) >= PENDING_RENEWALS_MAX:
-                has_space.clear()
-                await has_space.wait()
+            if not self._unstarted:
+                self._spawn(self._renew_unstarted())
+            number += 1
+            self._pending[number] = self._unstarted[number] = request.ID
+            del request  # unknown fields can make it large
+            while len(self._pending) >= PENDING_RENEWALS_MAX:
+                self._has_space.clear()
+                await self._has_space.wait()
 
-    reader = account.spawn(read())
-    reader.add_done_callback(lambda _: changed.set())
-    try:
-        while queue or not reader.done():
-            if queue:
-                batch, queue = queue, []
-                has_space.set()
-                yield batch
-            else:
-                changed.clear()
-                await changed.wait()
-        await reader
-    finally:
-        reader.cancel()
-        await asyncio.gather(reader, return_exceptions=True)
+    async def _renew_unstarted(self) -> None:
+        batch, self._unstarted = self._unstarted, {}
+        while batch:
+            ttls_s = await self._renew(list(batch.values()))
+            self._ttls_s |= {number: ttls_s[lease_id] for number, lease_id in batch.items() if lease_id in ttls_s}
+            batch = {number: lease_id for number, lease_id in batch.items() if lease_id not in ttls_s}
+            self._changed.set()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._account.spawn(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_done)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        if task in self._tasks:
+            self._tasks.remove(task)
+            if not task.cancelled() and task.exception() is not None:
+                self._failed = task
+            self._changed.set()

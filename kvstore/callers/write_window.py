@@ -3,19 +3,22 @@
 The log is first in, first out, so whatever a flood has put there delays every later write, on every node. The window is
 wide enough to keep a cluster busy, and the callers that are writing share it equally. The rest of a flood waits here.
 
-Writes are estimated in *units*: one for each request, and one for every 2 KiB that it writes or reads.
+Writes are estimated in *units*: one for each request or operation, one for every 2 KiB that it writes or reads, and
+about one for every three keys that it scans.
 """
 
 import asyncio
 import heapq
 import itertools
 import math
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
 WINDOW_UNITS: Final = 1024
 _BYTES_PER_UNIT: Final = 2048
+_RESERVE_UNITS: Final = 16
 
 
 def write_units(requests: int, size_bytes: int) -> int:
@@ -48,6 +51,8 @@ class Ticket:
     units: int
     entered_at: float
     unit_s_at_entry: float
+    apply_s_at_entry: float = 0.0
+    is_from_reserve: bool = False
     response_bytes: int = 0
 
     def reserve(self, response_bytes: int) -> None:
@@ -66,8 +71,10 @@ _Waiter: TypeAlias = tuple[_Tag, _Arrival, _Account, _Units, asyncio.Future[Tick
 class WriteWindow:
     """The writes in flight from one node, by caller.
 
-    Where even the fastest write takes longer than `latency_s`, the window grows in proportion. A write that fills the
-    window by itself grows with it, because its time goes to applying and not to the network.
+    The window is about the work that a node applies in `latency_s`. Where even the fastest write takes longer, because
+    nodes are far apart or disks are slow, it grows in proportion, and so limits work and not round trips.
+
+    Beside its share, each caller has a small *reserve*, so that a few small writes need not wait for its large ones.
     """
 
     def __init__(self, clock: Callable[[], float], *, latency_s: float) -> None:
@@ -76,7 +83,9 @@ class WriteWindow:
         self._latency_min_s, self._scale = math.inf, 1.0
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
         self._waiting: dict[object, list[_Waiter]] = {}  # a heap for each caller
+        self._reserved: Counter[object] = Counter()  # the part of each share that came from the reserve
         self._units = 0
+        self._apply_s = 0.0
         self._arrivals = itertools.count()
         self._unit_s = 0.0  # the time of applying that a unit would owe if it had always been in flight
 
@@ -90,7 +99,10 @@ class WriteWindow:
         if account.is_exempt:
             return Ticket(account, None, units, 0.0, 0.0)
         if (caller := account.caller) in self._shares and (self._waiting.get(caller) or self._is_full(caller)):
-            return None
+            if self._reserved[caller] + units > _RESERVE_UNITS:
+                return None
+            self._reserved[caller] += units
+            return self._admit(account, caller, units, is_from_reserve=True)
         return self._admit(account, caller, units)
 
     async def wait(self, account: _Account, units: int) -> Ticket:
@@ -113,9 +125,10 @@ class WriteWindow:
             return
         if ticket.response_bytes:
             ticket.account.hold(-ticket.response_bytes)
-        if is_applied and ticket.units < WINDOW_UNITS:
-            self._latency_min_s = min(self._latency_min_s, self._clock() - ticket.entered_at)
-            self._scale = max(1.0, self._latency_min_s / self._latency_s)
+        if is_applied:
+            self._measure_latency(ticket)
+        if ticket.is_from_reserve:
+            self._reserved[caller] -= ticket.units
         ticket.account.charge(ticket.units * (self._unit_s - ticket.unit_s_at_entry))
         self._shares[caller] -= ticket.units
         self._units -= ticket.units
@@ -126,9 +139,11 @@ class WriteWindow:
         if not self._shares[caller]:
             del self._shares[caller]
             self._waiting.pop(caller, None)
+            self._reserved.pop(caller, None)
 
     def charge(self, apply_s: float) -> None:
         """Divide time that the node spent on applying among the writes in flight."""
+        self._apply_s += apply_s
         if self._units:
             self._unit_s += apply_s / self._units
 
@@ -136,12 +151,19 @@ class WriteWindow:
         """Measure the latency of a write anew, because the leader or the members have changed."""
         self._latency_min_s, self._scale = math.inf, 1.0
 
-    def _is_full(self, caller: object) -> bool:
-        return self._shares[caller] >= WINDOW_UNITS * self._scale / len(self._shares)
+    def _measure_latency(self, ticket: Ticket) -> None:
+        latency_s = self._clock() - ticket.entered_at
+        # A write that took long because the node was applying says nothing about the network, and must not widen the
+        # window. Only the first measurement could: later ones only narrow it.
+        was_busy = self._apply_s - ticket.apply_s_at_entry > latency_s / 4
+        if latency_s < self._latency_min_s and not (was_busy and self._latency_min_s == math.inf):
+            self._latency_min_s = latency_s
+            self._scale = max(1.0, latency_s / self._latency_s)
 
-    def _admit(self, account: _Account, caller: object, units: int) -> Ticket:
-        if units >= WINDOW_UNITS:
-            units = math.ceil(units * self._scale)
+    def _is_full(self, caller: object) -> bool:
+        return self._shares[caller] - self._reserved.get(caller, 0) >= WINDOW_UNITS * self._scale / len(self._shares)
+
+    def _admit(self, account: _Account, caller: object, units: int, *, is_from_reserve: bool = False) -> Ticket:
         self._shares[caller] = self._shares.get(caller, 0) + units
         self._units += units
-        return Ticket(account, caller, units, self._clock(), self._unit_s)
+        return Ticket(account, caller, units, self._clock(), self._unit_s, self._apply_s, is_from_reserve)

@@ -9,8 +9,8 @@ write queues, and are answered without waiting for the apply backlog unless a sl
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Container, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from math import inf
 from typing import Final
@@ -100,14 +100,16 @@ class Renewals:
             unanswered.difference_update(reply.ttls_s)
             if not unanswered:
                 self.sent.pop(reply.message_id)
+        answered: dict[int, _Renewal] = {}
         for lease_id, ttl_s in reply.ttls_s.items():
             for request_id, renewal in list(self._waiting.get(lease_id, {}).items()):
                 if reply.message_id >= renewal.first_message_id:
                     renewal.ttls_s[lease_id] = ttl_s
                     self._stop_waiting(lease_id, request_id)
-                    if len(renewal.ttls_s) == len(renewal.lease_ids):
-                        self._pending_count -= len(self._pending.pop(request_id).lease_ids)
-                        self._responses.append(LeasesRenewed(request_id, renewal.ttls_s))
+                    answered[request_id] = renewal
+        for request_id, renewal in answered.items():
+            self.cancel(request_id)  # the leases that the reply omits must not hold up the others
+            self._responses.append(LeasesRenewed(request_id, renewal.ttls_s))
 
     def _stop_waiting(self, lease_id: int, request_id: int) -> None:
         del self._waiting[lease_id][request_id]
@@ -210,6 +212,7 @@ class LeaseManager:
             received.append(self._queued.popleft())
             self._queued_count -= len(received[-1].lease_ids)
             renew |= dict.fromkeys(received[-1].lease_ids)
+        received += self._take_repeated(renew)
         expire: list[int] = []
         if now >= self._next_expiry_at():
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
@@ -232,6 +235,17 @@ class LeaseManager:
         self._queued.append(_ReceivedRenewal(sender, message.message_id, message.lease_ids))
         self._queued_count += len(message.lease_ids)
         return True
+
+    def _take_repeated(self, lease_ids: Container[int]) -> list[_ReceivedRenewal]:
+        """Dequeue further renewals of these leases. While slots are slow, retries would crowd out new renewals."""
+        taken = []
+        for renewal in self._queued:
+            if repeated := tuple(lease_id for lease_id in renewal.lease_ids if lease_id in lease_ids):
+                taken.append(replace(renewal, lease_ids=repeated))
+                renewal.lease_ids = tuple(lease_id for lease_id in renewal.lease_ids if lease_id not in lease_ids)
+                self._queued_count -= len(repeated)
+        self._queued = deque(renewal for renewal in self._queued if renewal.lease_ids)
+        return taken
 
     def _next_tick_at(self) -> float:
         return (self._stopwatch.started_ms + self._store.leases.tick_ms) / 1000 if self._store.leases.count else inf

@@ -87,7 +87,7 @@ class ReadAllowed:
 
 @dataclass(frozen=True, slots=True)
 class LeasesRenewed:
-    """The TTLs of renewed leases by id, with -1 for an unknown lease."""
+    """The TTLs of renewed leases by id, with -1 for an unknown lease. Those whose outcome takes longer are omitted."""
 
     request_id: int
     ttls_s: Mapping[int, int]

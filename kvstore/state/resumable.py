@@ -10,6 +10,7 @@ connection in between.
 """
 
 from collections.abc import Generator
+from contextlib import closing
 from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
@@ -24,6 +25,19 @@ STEP_WORK_MIN: Final = 4
 
 WORK_PER_ITERATION: Final = 512
 """Default budget for one event loop iteration: about 5 ms, short enough not to hold up heartbeats."""
+
+
+def with_cost(work: Resumable[T]) -> Resumable[tuple[int, T]]:
+    """Run `work`, and return the sum of its work units and its result."""
+    units = 0
+    with closing(work):
+        try:
+            while True:
+                cost = next(work)
+                units += cost
+                yield cost
+        except StopIteration as done:
+            return units, done.value
 
 
 def finish(work: Resumable[T]) -> T:

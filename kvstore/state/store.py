@@ -599,8 +599,11 @@ class Store:
         """Run `kvstore.state.txn.cheap_read_bytes`."""
         return cheap_read_bytes(self.key_index, request)
 
-    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[int]:
-        """Measure a validated transaction against the current state, and return the bytes that it may read or return.
+    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[tuple[int, int]]:
+        """Measure a validated transaction against the current state.
+
+        Returns:
+            The number of its compares and operations, and the bytes that it may read or return.
 
         Raises:
             LimitExceeded: If that is too much.
@@ -616,7 +619,7 @@ class Store:
             size_bytes = read_bytes_bound(self.key_index, parsed, with_ranges=True)
         else:  # a dry run lacks the batch's time, on which the reads of an extension may depend
             size_bytes = read_bytes_bound(self.key_index, parsed, with_ranges=False)
-        return max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
+        return parsed.total, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start the scan for etcd's HashKV.

@@ -20,6 +20,7 @@ from tests.state.helpers import delete, entry, get, put, txn
 from tests.waiting import until
 
 MB = 1 << 20
+LARGE_UNITS = 100  # too many for a caller's reserve
 
 
 @pytest.mark.parametrize(
@@ -41,6 +42,21 @@ async def test_values_that_a_write_reads_count_towards_the_window(request_, mega
 
     assert units // write_units(0, MB) == megabytes
     assert kv.is_cheap_write(request_) == (megabytes == 0)
+
+
+async def test_transaction_counts_towards_the_window_in_proportion_to_its_work(replica):
+    replica.apply_all([entry(put(b"k%04d" % n)) for n in range(4000)])
+
+    async def units(**parts) -> int:
+        return await KvService(replica).reject_if_too_expensive(txn(**parts), Context())
+
+    few, many = [
+        await units(compare=[Compare(key=b"k", range_end=end, result="GREATER")], success=[put(b"a")])
+        for end in (b"k0200", b"k4000")
+    ]
+    assert 10 * few < WINDOW_UNITS < many
+    assert await units(success=[txn(success=[put(b"%d.%d" % (i, j)) for j in range(20)]) for i in range(100)]) > 2000
+    assert replica.read_index_requests == 0
 
 
 async def test_large_reads_queue_under_a_low_memory_limit():
@@ -86,15 +102,15 @@ async def test_expensive_writes_enter_the_log_one_at_a_time_even_as_retries_of_a
     scan = txn(compare=[Compare(key=b"k", range_end=b"l", result="GREATER")] * 8, success=[put(b"a")])
     client.send(*(client.entry(n, txn=scan) for n in range(1, 50)), first_new_sequence=50)
     await until(lambda: submitted)
-    await until(lambda: replica.read_index_requests == 2)  # the second has been measured too
+    await until(lambda: window.has_waiting)
     replica.lose_quorum()
     await client.close()
 
     assert len(submitted) == 1
-    assert window.try_enter(node.connect("user"), 1) is None
+    assert window.try_enter(node.connect("user"), LARGE_UNITS) is None
     assert window.try_enter(node.connect("other"), 1)
     replica.regain_quorum()
-    await until(lambda: window.try_enter(account, 1))
+    await until(lambda: window.try_enter(account, LARGE_UNITS))
 
 
 async def test_cancelled_write_keeps_its_place_in_the_window(replica):
@@ -106,9 +122,9 @@ async def test_cancelled_write_keeps_its_place_in_the_window(replica):
     call.cancel()
     await asyncio.wait([call])
 
-    assert window.try_enter(account, 1) is None
+    assert window.try_enter(account, LARGE_UNITS) is None
     replica.regain_quorum()
-    await until(lambda: window.try_enter(account, 1))
+    await until(lambda: window.try_enter(account, LARGE_UNITS))
 
 
 async def test_leases_are_listed_by_expiry_across_pages(replica):

@@ -8,7 +8,7 @@ from kvstore.callers import WINDOW_UNITS, Account, Ticket
 from kvstore.callers.accounts import TURN_S
 from tests.callers.helpers import Node
 
-BATCH = 8
+BATCH = 32  # too large for a caller's reserve
 
 
 def fill(node: Node, account: Account) -> list[Ticket]:
@@ -44,15 +44,30 @@ def test_window_grows_with_the_distance_between_nodes():
     assert len(fill(node, account)) * BATCH == pytest.approx(10 * WINDOW_UNITS, abs=BATCH)
 
 
-@pytest.mark.parametrize("first_units", [1, WINDOW_UNITS], ids=["distant nodes", "slow to apply"])
-def test_expensive_writes_go_one_at_a_time_however_long_writes_take(first_units):
+@pytest.mark.parametrize(("apply_s", "in_flight"), [(0, 10), (5 * TURN_S, 1)], ids=["distant nodes", "slow to apply"])
+def test_large_writes_overlap_only_if_their_time_goes_to_waiting(apply_s, in_flight):
     node = Node()
     account, window = node.connect("flood"), node.scheduler.writes
-    ticket = window.try_enter(account, first_units)
-    node.now += 10 * TURN_S
+    ticket = window.try_enter(account, WINDOW_UNITS)
+    node.now += 9.5 * TURN_S
+    window.charge(apply_s)
     drain(node, [ticket])
-    assert window.try_enter(account, WINDOW_UNITS) is not None
-    assert window.try_enter(account, WINDOW_UNITS) is None
+    assert len(list(iter(lambda: window.try_enter(account, WINDOW_UNITS), None))) == in_flight
+
+
+async def test_a_few_small_writes_pass_the_large_ones_of_their_caller_without_starving_them():
+    node = Node()
+    account, window = node.connect("host"), node.scheduler.writes
+    large = window.try_enter(account, WINDOW_UNITS)
+    waiting = asyncio.create_task(window.wait(account, WINDOW_UNITS))
+    await asyncio.sleep(0)
+
+    small = list(iter(lambda: window.try_enter(account, 1), None))
+    assert 0 < len(small) < BATCH
+    drain(node, [large])
+    await waiting
+    drain(node, small)
+    assert len(list(iter(lambda: window.try_enter(account, 1), None))) == len(small)
 
 
 async def test_light_connection_of_the_same_caller_goes_first():

@@ -137,6 +137,11 @@ MUTANTS: Final = (
         Edit(Renewals.on_reply, "reply.message_id >= renewal.first_message_id", "True"),
         test=f"{_TESTS}::test_reply_does_not_count_for_a_renewal_that_arrived_after_the_message",
     ),
+    Mutant(
+        "spends a slot on each retry of a renewal",
+        Edit(LeaseManager.propose_due, "self._take_repeated(renew)", "[]"),
+        test=f"{_TESTS}::test_retries_during_a_slow_slot_do_not_crowd_out_new_renewals",
+    ),
     Mutant("does not retry renewals", Edit(Renewals._requeue, "lease_ids & self._waiting.keys()", "()")),
     # Attached keys
     Mutant(

@@ -415,6 +415,36 @@ def test_reply_does_not_count_for_a_renewal_that_arrived_after_the_message() -> 
     assert renewals.has_queued
 
 
+def test_reply_for_some_leases_does_not_wait_for_the_others() -> None:
+    renewals = Renewals(replica_config(), results := [])
+    request_id = renewals.add([LEASE_ID, OTHER_ID])
+    (message,) = renewals.take_messages(0.0)
+    renewals.on_reply(RenewLeasesReply(message.message_id, {OTHER_ID: TTL_S}))
+    assert results == [LeasesRenewed(request_id, {OTHER_ID: TTL_S})]
+    renewals.on_reply(RenewLeasesReply(message.message_id, {LEASE_ID: TTL_S}))
+    assert len(results) == 1
+
+
+def test_retries_during_a_slow_slot_do_not_crowd_out_new_renewals(cluster: Cluster) -> None:
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
+    grant(cluster, leader, LEASE_ID)
+    cluster.hold_if = lambda packet: isinstance(packet.message, Accepted)
+    leader.replica.keep_alive([LEASE_ID])
+    cluster.run_until_idle()
+    follower.replica.keep_alive(range(100, 5000))
+    cluster.run(5 * REQUEST_TO_LEADER_RETRY_S)
+    request_id = follower.replica.keep_alive([LEASE_ID])
+    cluster.run_until_idle()
+    slots_before = leader.store.applied_end
+
+    cluster.hold_if = lambda _packet: False
+    cluster.release_held_messages()
+    cluster.run_until_idle()
+
+    assert follower.lease_ttls[request_id] == {LEASE_ID: TTL_S}
+    assert leader.store.applied_end - slots_before <= 3
+
+
 def test_cancelled_renewals_do_not_accumulate_without_leader() -> None:
     renewals = Renewals(replica_config(), results := [])
     waiting = renewals.add([LEASE_ID])

@@ -1,12 +1,18 @@
 """Distance between nodes adds round trips to a call. It limits no rate, and makes no call fail within its timeout."""
 
 import asyncio
+import time
+from statistics import median
 from uuid import uuid4
 
 import pytest
 from kvclient import KvError
+from kvclient._connection.calls import TXN_METHOD, Call
+from kvproto.etcd import rpc_pb2 as rpc
 
+from benchmarks.load.channel import Channel
 from tests.virtual.distant import DistantCluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -43,3 +49,72 @@ async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_pa
 
         await asyncio.gather(*(call(name, node_id) for name in calls for node_id in cluster.node_ids))
         assert not failures
+
+
+async def connect(cluster: DistantCluster, node_id: int) -> Channel:
+    host, port = cluster.endpoint(node_id).split(":")
+    _, channel = await asyncio.get_running_loop().create_connection(Channel, host, int(port))
+    return channel
+
+
+def prefix_txn(number: int) -> Call[bool]:
+    compare = rpc.Compare(key=b"prefix/", range_end=b"prefix0", target="MOD", result="LESS", mod_revision=1 << 40)
+    request = rpc.TxnRequest(compare=[compare], success=[{"request_put": {"key": b"worker/%d" % number}}])
+    return Call(TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
+
+
+@pytest.mark.parametrize(("at_leader", "pipelined"), [(True, False), (False, False), (True, True)])
+async def test_transactions_that_scan_share_round_trips_and_delay_no_put(tmp_path, at_leader, pipelined):
+    round_trip_s, workers, rounds = 0.04, 24, 5
+    async with DistantCluster(tmp_path, round_trip_s=round_trip_s) as cluster:
+        node_id = cluster.leader if at_leader else cluster.followers[0]
+        shared = cluster.client(node_id, pipelined=pipelined)
+        await asyncio.gather(*(shared.put(f"prefix/{number}", bytes(100)) for number in range(200)))
+        for _ in range(3):  # lets the write window measure the distance, even if the machine stalls meanwhile
+            await shared.put("beside", "")
+
+        async def work(number: int) -> None:
+            client = shared if pipelined else cluster.client(node_id, pipelined=False)
+            for _ in range(rounds):
+                assert await client._connections.run(prefix_txn(number), None)
+
+        started_at, put_latencies_s = time.monotonic(), []
+        load = asyncio.gather(*map(work, range(workers)))
+        while not load.done():
+            put_at = time.monotonic()
+            await shared.put("beside", "")
+            put_latencies_s.append(time.monotonic() - put_at)
+        await load
+        assert time.monotonic() - started_at < 3 * rounds * round_trip_s
+        assert median(put_latencies_s) < 2 * round_trip_s
+
+
+async def test_large_writes_share_round_trips(tmp_path):
+    round_trip_s, count = 0.5, 6
+    async with DistantCluster(tmp_path, round_trip_s=round_trip_s, max_request_bytes=3 << 20) as cluster:
+        client = cluster.client(cluster.leader, pipelined=False)
+        await client.put("key", "")
+        for _ in range(2):  # the first round widens the window of Accepts
+            started_at = time.monotonic()
+            await asyncio.gather(*(client.put("key", bytes(2 << 20)) for _ in range(count)))
+        assert time.monotonic() - started_at < count / 2 * round_trip_s
+
+
+async def test_one_stream_renews_thousands_of_leases_in_a_few_round_trips(tmp_path):
+    """Clients renew leases of 10 s every 3.3 s."""
+    lease_ids = list(range(1, 6001))
+    async with DistantCluster(tmp_path, round_trip_s=0.2) as cluster:
+        channel = await connect(cluster, cluster.followers[0])
+        for start in range(0, len(lease_ids), 2000):
+            grants = (rpc.LeaseGrantRequest(ID=lease_id, TTL=10) for lease_id in lease_ids[start : start + 2000])
+            await asyncio.gather(*(channel.call("Lease/LeaseGrant", grant) for grant in grants))
+
+        started_at, responses = time.monotonic(), []
+        requests = (rpc.LeaseKeepAliveRequest(ID=lease_id) for lease_id in lease_ids)
+        channel.call("Lease/LeaseKeepAlive", *requests, on_message=responses.append)
+        await until(lambda: len(responses) == len(lease_ids))
+        channel.close()
+
+        assert time.monotonic() - started_at < 10 / 3 / 2
+        renewed = map(rpc.LeaseKeepAliveResponse.FromString, responses)
+        assert [(response.ID, response.TTL) for response in renewed] == [(lease_id, 10) for lease_id in lease_ids]

@@ -239,7 +239,7 @@ def test_step_reads_no_more_than_the_node_expects_whichever_key_is_large(action,
         job_id = failed if action in ("RETRY", "DISCARD") else 0
         request = txn(success=[op(action, token=token, job_id=job_id, unique=b"u", state="WAITING")])
         expected_bytes = store.cheap_read_bytes(request)
-        assert finish(store.dry_run_txn_in_steps(txn(failure=[request]))) >= expected_bytes
+        assert finish(store.dry_run_txn_in_steps(txn(failure=[request])))[1] >= expected_bytes
         lengths.clear()
         run(store, request)
         assert sum(lengths) <= expected_bytes + 1000, key

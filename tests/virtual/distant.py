@@ -1,5 +1,6 @@
 """A virtual cluster whose nodes are far apart. Clients are next to every node."""
 
+import time
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Self
@@ -28,6 +29,8 @@ class DistantCluster(VirtualCluster):
                 proxy = TcpProxy(self.peer_address(node_id), delay_s=self._round_trip_s / 2)
                 await proxies.enter_async_context(proxy.listening(int(self._proxy_address(node_id).split(":")[1])))
             await super().__aenter__()
+            for node_id in self.node_ids:  # the scheduler's clock is real, and would not see the distance
+                self.server(node_id)._scheduler.writes._clock = time.monotonic
             self._proxies = proxies.pop_all()
         return self
 

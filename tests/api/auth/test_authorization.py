@@ -214,12 +214,12 @@ async def test_user_attaches_keys_only_to_leases_without_foreign_keys():
 
 
 async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
-    """If the comparison selects a branch that reads much data, the node first consults the leader (ReadIndex).
+    """If the comparison selects a branch that reads too much data, the node first consults the leader (ReadIndex).
 
     From that delay, alice could learn the result of comparing a key that she may not read.
     """
     async with secured_node() as node:
-        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL_CREDENTIAL) for i in range(500)])
+        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 40_000), credential=INTERNAL_CREDENTIAL) for i in range(500)])
 
         async def consults_leader(user: str, guess: bytes) -> bool:
             before, compare = (

@@ -63,6 +63,25 @@ async def test_login_fails_if_the_password_changes_while_it_is_verified(monkeypa
         assert await node.outcome("", "Authenticate", name="alice") == LOGIN_FAILED
 
 
+@pytest.mark.parametrize(
+    ("new", "given", "outcome"), [("new", "old", LOGIN_FAILED), ("new", "new", "ok"), ("old", "old", "ok")]
+)
+async def test_login_at_a_node_that_has_not_applied_a_password_change(monkeypatch, new, given, outcome):
+    def change_to(password: str):
+        return auth_entry(user_change_password={"name": "alice", "hashedPassword": passwords.hash_password(password)})
+
+    async with secured_node() as node:
+        node.apply(change_to("old"))
+        node.unapplied_entries, write_all = [change_to(new)], node.write_all
+
+        async def write_after_unapplied(entries):
+            await node.wait_for_read_index()
+            return await write_all(entries)
+
+        monkeypatch.setattr(node, "write_all", write_after_unapplied)
+        assert await node.outcome("", "Authenticate", name="alice", password=given) == outcome
+
+
 async def test_token_works_on_a_node_that_has_not_applied_the_login():
     async with secured_node() as issuer, secured_node() as lagging:
         await issuer.log_in("alice")

@@ -163,9 +163,10 @@ $(PYODIDE):
 	cd $(@D) && npm pack --loglevel=error pyodide@$(PYODIDE_VERSION) && tar -xzf $(@F) --strip-components=1
 
 .PHONY: playground
-playground: docs ## Build the documentation and serve its Paxos playground; PORT=8000
-	@echo "Open http://127.0.0.1:$(PORT)/playground/ in a browser. Ctrl-C stops the server."
-	@$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(PORT) >/dev/null
+playground: $(PYODIDE) ## Serve the Paxos playground; needs only Python and npm; PORT=8000
+	@$(or $(PYTHON),python3) -m playground.bundle build/playground
+	@echo "Open http://127.0.0.1:$(PORT)/ in a browser. Ctrl-C stops the server."
+	@$(or $(PYTHON),python3) -m http.server --bind 127.0.0.1 --directory build/playground $(PORT) >/dev/null
 
 .PHONY: dist
 dist: setup ## Build the wheels and source archives of the server and of the client into dist/

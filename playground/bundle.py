@@ -1,5 +1,10 @@
-"""The files of the playground, for the documentation site."""
+"""The files of the playground, for the documentation site. `python -m playground.bundle DIR` writes them without it.
 
+This needs only the standard library, so that `make playground` installs no Python package.
+"""
+
+import re
+import sys
 from io import BytesIO
 from pathlib import Path
 from typing import Final
@@ -23,9 +28,22 @@ def zip_sources() -> bytes:
 def site_files() -> dict[str, bytes]:
     """Return the contents of the page and of all that it loads, by relative path."""
     if not PYODIDE.is_dir():
-        raise FileNotFoundError(f"the playground needs Pyodide in {PYODIDE}; run `make setup-docs`")
+        raise FileNotFoundError(f"the playground needs Pyodide in {PYODIDE}; run `make playground`")
     return {
         **{path.name: path.read_bytes() for path in (_ROOT / "playground/web").iterdir()},
         **{f"pyodide/{name}": (PYODIDE / name).read_bytes() for name in _RUNTIME},
         "sources.zip": zip_sources(),
     }
+
+
+def write_without_site(directory: Path) -> None:
+    """Write the files into `directory`, without the links to the documentation."""
+    files = site_files()
+    files["index.html"] = re.sub(rb' href="\.\./[^"]*"', b"", files["index.html"])
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+
+
+if __name__ == "__main__":
+    write_without_site(Path(sys.argv[1]))

@@ -1,4 +1,7 @@
-"""Steps in words, each with the principle behind it. The words come from what the core did, not what it should do."""
+"""Steps in words, each with the principle behind it. The words come from what the core did, not what it should do.
+
+The terms are those of "Paxos Made Simple": where the core says that a node votes or decides, it accepts or learns.
+"""
 
 import enum
 from collections.abc import Iterable, Iterator
@@ -33,20 +36,20 @@ from playground.rules import Rule
 class Principle(enum.Enum):
     """A title, a section of "Paxos Made Simple" and a statement. Those with a switch have the name of their `Rule`."""
 
-    MAJORITY = "Need a majority", "2.2", "Each phase needs over half of the nodes, because any two majorities overlap."
+    MAJORITY = "Need a majority", "2.2", "A quorum is a majority of the acceptors, so any two quorums overlap."
     ADOPT = (
-        "Adopt the highest reported value",
+        "Adopt the highest accepted value",
         "2.2",
-        "A leader must propose the reported vote with the highest ballot, and is free only where there is none.",
+        "A proposer must take the value of the highest ballot that its quorum reports. It is free only if none does.",
     )
-    PROMISES = "Keep promises", "2.2", "A node that has promised a ballot never votes in a lower one."
-    SYNC = "Sync before replying", "2.5", "A promise or a vote is on disk before any node hears of it."
-    BALLOTS = "Use a new ballot", "2.2", "Each attempt to lead has its own number: 2.3 is round 2 of node 3."
+    PROMISES = "Keep promises", "2.2", "An acceptor that has promised a ballot never accepts a lower one."
+    SYNC = "Sync before replying", "2.5", "An acceptor writes to its disk before it replies."
+    BALLOTS = "Use a new ballot", "2.2", "Each attempt has its own proposal number: 2.3 is round 2 of node 3."
     FAULTS = "Expect faults", "2.1", "Nodes may stop and restart, and messages may be late, repeated or lost."
-    LEARNING = "Learn what is chosen", "2.3", "The leader counts the votes, and the others get the result from it."
-    ELECTION = "Prefer one leader", "2.4", "Timers pick a leader so that work gets done. Safety never depends on them."
+    LEARNING = "Learn what is chosen", "2.3", "The leader counts the acceptances, and tells the other learners."
+    ELECTION = "Prefer one proposer", "2.4", "Timers pick a leader so that work gets done. Safety never needs them."
     GAPS = "Fill the gaps", "3", "Slots are applied in order, so a new leader puts a no-op into each empty one."
-    MEMBERS = "Agree on the members", "3", "The list of voters is a value in the log, and applies a few slots later."
+    MEMBERS = "Agree on the members", "3", "The set of acceptors is a value in the log, and applies a few slots later."
 
 
 class Explanation(NamedTuple):
@@ -73,13 +76,17 @@ class Observation:
 
     def is_voter(self, node: int, slot: int) -> bool:
         """Return whether `node` has a vote in `slot`, which is not yet decided."""
-        return node in self.members[max(first for first in self.members if first <= slot)].voters
+        return node in self.members_at(slot).voters
+
+    def members_at(self, slot: int) -> Configuration:
+        """Return the configuration of `slot`, which is not yet decided."""
+        return self.members[max(first for first in self.members if first <= slot)]
 
 
 def name_of(value: Value) -> str:
-    """Return a name such as "red", "no-op" or "voters 1 2 3 +4", where node 4 is a learner."""
+    """Return a name such as "red", "no-op" or "acceptors 1 2 3 +4", where node 4 only learns."""
     if isinstance(value, Configuration):
-        return " ".join(["voters", *map(str, value.voters), *(f"+{learner}" for learner in value.learners)])
+        return " ".join(["acceptors", *map(str, value.voters), *(f"+{learner}" for learner in value.learners)])
     return value.data.decode() if isinstance(value, Payload) else "no-op"
 
 
@@ -89,17 +96,19 @@ def summarize(message: object) -> str:
         case Prepare():
             return f"Promise me ballot {message.ballot}."
         case Promise():
-            decided = f" I have decided {describe_slots(0, message.decided_end)}." if message.decided_end else ""
-            votes = f" I voted for {_votes(message.accepted)}." if message.accepted else ""
-            return f"I promise {message.ballot}.{decided + votes or ' I have not voted.'}"
+            decided = f" I have learned {describe_slots(0, message.decided_end)}." if message.decided_end else ""
+            votes = f" I have accepted {_votes(message.accepted)}." if message.accepted else ""
+            return f"I promise {message.ballot}.{decided + votes or ' I have accepted nothing.'}"
         case Accept():
-            return f"Vote for {name_of(message.value)} in slot {message.slot}, ballot {message.ballot}."
+            return f"Accept {name_of(message.value)} in slot {message.slot}, ballot {message.ballot}."
         case Accepted():
-            return f"I voted in {describe_slots(message.start, message.end)}, ballot {message.ballot}."
+            return (
+                f"I have accepted your value in {describe_slots(message.start, message.end)}, ballot {message.ballot}."
+            )
         case Nack():
             return f"No, I have promised {message.promised}."
         case Heartbeat():
-            decided = f", and have decided {describe_slots(0, message.decided_end)}" if message.decided_end else ""
+            decided = f", and have learned {describe_slots(0, message.decided_end)}" if message.decided_end else ""
             return f"I lead at {message.ballot}{decided}."
         case HeartbeatReply():
             return f"I follow {message.ballot}."
@@ -108,7 +117,7 @@ def summarize(message: object) -> str:
         case PreVoteReply():
             return "I still have a leader." if message.has_live_leader else "I have no leader. Go ahead."
         case CatchUp():
-            return f"What was decided from slot {message.page_start} on?"
+            return f"What was chosen from slot {message.page_start} on?"
         case Decided():
             return (
                 " ".join(f"Slot {e.slot} is {name_of(e.value)}." for e in message.entries) or "I have nothing to add."
@@ -144,7 +153,7 @@ class Outcome:
             case Deliver():
                 return self._receipt(self.step.message, self.step.sender)
             case Campaign():
-                return Explanation("wants to lead.", Principle.BALLOTS)
+                return Explanation("acts as a proposer.", Principle.BALLOTS)
             case Sync():
                 kinds = " and ".join(dict.fromkeys(type(message).__name__ for message in self._sent))
                 return Explanation(f"syncs its disk{kinds and f', and can now send {kinds}'}.", Principle.SYNC)
@@ -160,10 +169,12 @@ class Outcome:
                 accept = next((message for message in self._sent if isinstance(message, Accept)), None)
                 if accept is None:
                     return Explanation("proposes a value.", Principle.ADOPT)
-                text = f"proposes {name_of(accept.value)} in slot {accept.slot} and asks for votes (phase 2)."
+                text = f"proposes {name_of(accept.value)} in slot {accept.slot} and sends Accept requests (phase 2)."
                 if isinstance(accept.value, Configuration):
                     return Explanation(text, Principle.MEMBERS)
-                return Explanation(f"{text} Its own is the first." if self._has_voted else text, Principle.ADOPT)
+                return Explanation(
+                    f"{text} As an acceptor, it accepts that itself." if self._has_voted else text, Principle.ADOPT
+                )
 
     @property
     def _has_voted(self) -> bool:
@@ -177,15 +188,16 @@ class Outcome:
                 return Explanation(text, Principle.PROMISES)
             case Prepare():
                 votes = _votes(entry for sent in self._sent if isinstance(sent, Promise) for entry in sent.accepted)
-                report = votes and f", and reports its vote for {votes}"
-                text = f"promises {sender} to reject ballots below {message.ballot}{report}."
+                report = votes and f", and reports that it has accepted {votes}"
+                text = f"promises {sender} to accept no ballot below {message.ballot}{report}."
                 return Explanation(text, Principle.PROMISES)
             case Promise():
                 return self._promise_receipt(message, sender)
             case Accept():
                 return self._accept_receipt(message)
             case Accepted() if self.before.role is not Role.LEADER or message.ballot != promised:
-                return Explanation(f"ignores {sender}'s vote: it has given up {message.ballot}.", Principle.MAJORITY)
+                text = f"ignores {sender}'s acceptance: it has given up {message.ballot}."
+                return Explanation(text, Principle.MAJORITY)
             case Accepted():
                 return self._count(message, sender_id)
             case Nack():
@@ -193,9 +205,9 @@ class Outcome:
             case Heartbeat() | HeartbeatReply() | PreVote() | PreVoteReply():
                 return Explanation(self._election_receipt(message, sender), Principle.ELECTION)
             case CatchUp():
-                return Explanation(f"tells {sender} what it has decided.", Principle.LEARNING)
+                return Explanation(f"tells {sender} what it has learned.", Principle.LEARNING)
             case _:
-                return Explanation(f"hears what {sender} has decided.", Principle.LEARNING)
+                return Explanation(f"hears what {sender} has learned.", Principle.LEARNING)
 
     def _election_receipt(self, message: Heartbeat | HeartbeatReply | PreVote | PreVoteReply, sender: str) -> str:
         match message:
@@ -215,10 +227,10 @@ class Outcome:
         if self.before.role is not Role.CANDIDATE or message.ballot != self.before.promised:
             return Explanation(f"gets {sender}'s promise, but no longer waits for it.", Principle.MAJORITY)
         if message.accepted:
-            verb = "ignores" if Rule.ADOPT in self.off else "notes"
-            text = f"gets {sender}'s promise, and {verb} its vote for {_votes(message.accepted)}."
+            reaction = ", and ignores that" if Rule.ADOPT in self.off else ""
+            text = f"gets {sender}'s promise, which reports {_votes(message.accepted)}{reaction}."
             return Explanation(text, Principle.ADOPT)
-        more = ", and needs more" if self.after.role is Role.CANDIDATE else ""
+        more = ", but has no quorum yet" if self.after.role is Role.CANDIDATE else ""
         return Explanation(f"gets {sender}'s promise{more}.", Principle.MAJORITY)
 
     def _accept_receipt(self, message: Accept) -> Explanation:
@@ -226,20 +238,20 @@ class Outcome:
         vote = f"{name_of(message.value)} in slot {message.slot} at ballot {message.ballot}"
         if self._has_voted:
             why = f"although it promised {promised}" if message.ballot < promised else "as its promise allows"
-            return Explanation(f"votes for {vote}, {why}.", Principle.PROMISES)
+            return Explanation(f"accepts {vote}, {why}.", Principle.PROMISES)
         if AcceptRecord(message.slot, message.ballot, message.value) in self.before.records:
-            return Explanation(f"has already voted for {vote}.", Principle.FAULTS)
-        return Explanation(f"does not vote for {vote}: it has settled that slot.", Principle.LEARNING)
+            return Explanation(f"has already accepted {vote}.", Principle.FAULTS)
+        return Explanation(f"ignores {vote}: it knows what is chosen there.", Principle.LEARNING)
 
     def _count(self, message: Accepted, sender: int) -> Explanation:
-        vote = f"node {sender}'s vote in {describe_slots(message.start, message.end)}"
+        vote = f"node {sender}'s acceptance in {describe_slots(message.start, message.end)}"
         undecided = range(max(message.start, self.before.decided_end), message.end)
         if not undecided:
-            return Explanation(f"no longer needs {vote}: that is decided.", Principle.LEARNING)
+            return Explanation(f"no longer needs {vote}: it knows the result.", Principle.LEARNING)
         if not any(self.before.is_voter(sender, slot) for slot in undecided):
-            return Explanation(f"does not count {vote}: that node is only a learner there.", Principle.MEMBERS)
+            return Explanation(f"does not count {vote}: that node is no acceptor there.", Principle.MEMBERS)
         if (gap := self.after.decided_end) < message.start:
-            return Explanation(f"counts {vote}, but decides in order, and still waits for slot {gap}.", Principle.GAPS)
+            return Explanation(f"counts {vote}, but learns in order, and still waits for slot {gap}.", Principle.GAPS)
         return Explanation(f"counts {vote}.", Principle.MAJORITY)
 
     def _consequences(self) -> Iterator[Explanation]:
@@ -247,11 +259,11 @@ class Outcome:
         yield from self._decisions()
         yield from self._proposals()
         if self._sends(CatchUp):
-            yield Explanation("It has missed a decision, and asks for it.", Principle.LEARNING)
+            yield Explanation("It has missed a chosen value, and asks for it.", Principle.LEARNING)
 
     @property
     def _quorum(self) -> str:
-        return "A minority is now enough" if Rule.MAJORITY in self.off else "It now has a majority"
+        return "A minority now passes for a quorum" if Rule.MAJORITY in self.off else "That makes a quorum"
 
     def _receives(self, kind: type) -> bool:
         return isinstance(self.step, Deliver) and isinstance(self.step.message, kind)
@@ -260,7 +272,9 @@ class Outcome:
         before, after = self.before, self.after
         has_new_role = before.role is not after.role
         if after.promised != before.promised and after.role is not Role.FOLLOWER:
-            yield Explanation(f"It picks ballot {after.promised} and asks for promises (phase 1).", Principle.BALLOTS)
+            yield Explanation(
+                f"It picks ballot {after.promised} and sends Prepare requests (phase 1).", Principle.BALLOTS
+            )
         if has_new_role and after.role is Role.FOLLOWER:
             yield Explanation(f"It gives up its own ballot {before.promised}.", self._action().principle)
         if has_new_role and after.role is Role.LEADER:
@@ -270,21 +284,25 @@ class Outcome:
     def _decisions(self) -> Iterator[Explanation]:
         decisions = [f"{name_of(e.value)} in slot {e.slot}" for e in self.events if isinstance(e, Decision)]
         if decisions and self.after.role is Role.LEADER and not self._receives(Decided):
-            yield Explanation(f"{self._quorum}, so it decides {' and '.join(decisions)}.", Principle.MAJORITY)
+            yield Explanation(
+                f"{self._quorum}, so it learns the choice: {' and '.join(decisions)}.", Principle.MAJORITY
+            )
         elif decisions:
-            yield Explanation(f"It learns the result, and decides {' and '.join(decisions)}.", Principle.LEARNING)
+            yield Explanation(f"It learns the choice: {' and '.join(decisions)}.", Principle.LEARNING)
 
     def _proposals(self) -> Iterator[Explanation]:
         accepts = {sent.slot: name_of(sent.value) for sent in self._sent if isinstance(sent, Accept)}
         proposals = " and ".join(f"{name} in slot {slot}" for slot, name in accepts.items())
         if accepts and self._receives(HeartbeatReply):
-            yield Explanation(f"It still lacks that node's vote for {proposals}, and asks again.", Principle.FAULTS)
+            yield Explanation(
+                f"It still lacks that node's acceptance of {proposals}, and asks again.", Principle.FAULTS
+            )
         elif accepts and isinstance(self.step, Deliver | Sync | Campaign | Timeout):
             principle = Principle.GAPS if "no-op" in accepts.values() else Principle.ADOPT
             if any(isinstance(e, Decision) and isinstance(e.value, Configuration) for e in self.events):
                 principle = Principle.MEMBERS
             adopts = principle is Principle.ADOPT and Rule.ADOPT not in self.off
-            why = ": no vote that it knows of there, its own included, has a higher ballot" if adopts else ""
+            why = ", the value of the highest ballot in its quorum" if adopts else ""
             yield Explanation(f"It must now propose {proposals}{why}.", principle)
 
 

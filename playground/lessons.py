@@ -1,4 +1,4 @@
-"""The challenges, and the scenarios of docs/learn-paxos.md without the clients and sessions that `kv-sim` adds."""
+"""The guided round, the challenges, and the scenarios of docs/learn-paxos.md without the clients of `kv-sim`."""
 
 import json
 from dataclasses import dataclass, field, replace
@@ -31,36 +31,58 @@ class Lesson:
 
 FREE_PLAY: Final = Lesson(
     "Free play",
-    "The nodes must agree on one value for each slot of a log, and you are their network. Let a node campaign, deliver "
-    "its messages until it leads, and propose a value. Then make trouble: can you get two nodes to disagree?",
+    "You are the network. Let a node prepare, deliver its messages until it leads, and propose a value. Then make "
+    "trouble: can you get two values chosen in one slot?",
+)
+
+GUIDE: Final = {
+    "campaign.1": "Three nodes must choose one value, and you are their network. Start phase 1: press Prepare on "
+    "node 1.",
+    "deliver.1.2.Prepare": "Messages wait on the wires until you deliver them. Pick the Prepare that is going to node 2.",
+    "deliver.2.1.Promise": "As an acceptor, node 2 has promised to accept no lower ballot. Deliver its Promise.",
+    "propose.1.red": "Two promises of three are a quorum, so node 3 is not needed. Start phase 2: propose red.",
+    "deliver.1.2.Accept": "Node 1 has accepted red itself, but that is no quorum yet. Deliver the Accept to node 2.",
+    "deliver.2.1.Accepted": "A quorum has accepted red, so it is chosen, for good. Nobody knows that yet. Deliver the "
+    "reply, so that node 1 learns it.",
+    "campaign.3": "Node 3 has heard nothing. Could it get another value chosen? Press Prepare on node 3.",
+    "deliver.3.2.Prepare": "It needs a quorum too, and every quorum includes an acceptor of red. Ask node 2.",
+    "deliver.2.3.Promise": "Node 2's Promise reports what it has accepted. Deliver it.",
+}
+"""The moves of the guided round, each with the words that ask for it."""
+
+TOUR: Final = Lesson(
+    "Guided round",
+    "Node 3 had no choice but to propose red again. That is how Paxos keeps a chosen value. Now switch off one of its "
+    "rules, and break it.",
+    script=" ".join(GUIDE),
 )
 
 CHALLENGES: Final = {
     Rule.MAJORITY: Lesson(
         "No majority",
-        "A node now settles for a minority: one of three, or two of five.",
+        "A minority now passes for a quorum: one acceptor of three, or two of five.",
         Setup(off=frozenset({Rule.MAJORITY})),
-        hint="Let two nodes campaign and propose. Do they have to hear from each other at all?",
+        hint="Let two nodes prepare and propose. Do they have to hear from each other at all?",
     ),
     Rule.ADOPT: Lesson(
         "Stubborn leader",
-        "A new leader now ignores the votes that the promises report.",
+        "A proposer now ignores the accepted values that the promises report.",
         Setup(off=frozenset({Rule.ADOPT})),
-        hint="Let node 1 decide a value with node 3's vote. Hold back the heartbeats, which would spread the result. "
+        hint="Let node 1 get a value chosen with node 3. Hold back the heartbeats, which would spread the result. "
         "Then do the same for node 2.",
     ),
     Rule.PROMISES: Lesson(
         "Broken promise",
-        "A node now votes even in a ballot below the one that it has promised.",
+        "An acceptor now accepts even a ballot below the one that it has promised.",
         Setup(off=frozenset({Rule.PROMISES})),
         hint="Make node 1 and then node 2 leader, each with node 3's promise, before either proposes. Keep the two "
         "apart, and hold back their heartbeats.",
     ),
     Rule.SYNC: Lesson(
         "Forgetful node",
-        "A node now replies before its promise or vote is on disk.",
+        "An acceptor now replies before what it has promised or accepted is on its disk.",
         Setup(off=frozenset({Rule.SYNC}), syncs_by_hand=True),
-        hint="Let node 1 decide a value with node 3's vote. Crash node 3 before it syncs, and restart it. What does it "
+        hint="Let node 1 get a value chosen with node 3. Crash node 3 before it syncs, and restart it. What does it "
         "tell node 2?",
     ),
 }
@@ -87,7 +109,7 @@ SCENARIOS: Final = {
     ),
     "leader-crash": Lesson(
         "Leader crash",
-        "Node 1 crashes when a majority has voted for red, but nobody knows that yet. Node 3 has never seen the value, "
+        "Node 1 crashes when a quorum has accepted red, but nobody knows that yet. Node 3 has never seen the value, "
         "and still recovers it.",
         prelude=_NODE_1_LEADS,
         script="propose.1.red deliver.1.2.Accept crash.1 drop.1.3.Accept drop.2.1.Accepted campaign.3 ... "
@@ -112,21 +134,21 @@ SCENARIOS: Final = {
     "duel": Lesson(
         "Duelling leaders",
         "Nodes 2 and 3 keep outbidding each other at node 1, so every Accept comes too late. Nothing goes wrong, but "
-        "nothing is decided until one of them holds back.",
+        "nothing is chosen until one of them holds back.",
         script=f"{_elect(2, 1)} propose.2.red {_elect(3, 1)} deliver.2.1.Accept deliver.1.2.Nack propose.3.blue "
         f"{_elect(2, 1)} deliver.3.1.Accept deliver.1.3.Nack deliver.2.1.Accept deliver.1.2.Accepted",
     ),
     "partition": Lesson(
         "Network partition",
-        "Node 1 is cut off, and proposes red in vain. The other two elect a leader and decide blue. When node 1 "
+        "Node 1 is cut off, and proposes red in vain. The other two elect a leader and choose blue. When node 1 "
         "returns, there is nothing to merge.",
         prelude=_NODE_1_LEADS,
         script="cut.1 propose.1.red campaign.2 ... propose.2.blue ... reconnect.1 ...",
     ),
     "reconfiguration": Lesson(
         "Changing the members",
-        "Node 4 joins as a learner (+4), catches up and becomes a voter. Then node 2 takes over and removes node 1. "
-        "Each change is a value in the log, and applies two slots later.",
+        "Node 4 joins as a learner (+4), catches up and becomes an acceptor. Then node 2 takes over and removes "
+        "node 1. Each change is a value in the log, and applies two slots later.",
         Setup(spares=1),
         prelude=_NODE_1_LEADS,
         script="members.1.123.4 ... members.1.1234 ... campaign.2 ... members.2.234 ... crash.1 propose.2.red ...",
@@ -143,7 +165,7 @@ def expand(setup: Setup, script: str) -> Run:
 
 
 def solution(rule: Rule) -> list[str]:
-    """Return the stored shortest solution of a challenge."""
+    """Return a challenge's shortest run in which two nodes even learn different values."""
     return list(json.loads(SOLUTIONS_PATH.read_text())[rule])
 
 

@@ -1,26 +1,32 @@
 """What the page calls. Its whole state is the fragment of its link, such as `lesson=sync&moves=campaign.1,sync.1&at=1`.
 
 `lesson` gives the defaults of the other fields: `nodes` (3 or 5), `off` (rules), `disks` ("manual" or "auto"), `moves`,
-and `at`, the number of moves that have been made. The rest of the moves are still to come.
+and `at`, the number of moves that have been made. The rest of the moves are still to come. An empty fragment is the
+guided round.
 """
 
 import json
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
-from kvstore.paxos import LearnRecord, PromiseRecord, Record, RecoveredState, Slot
+from kvstore.paxos import Accept, Accepted, AcceptRecord, Nack, Prepare, Promise, RecoveredState, Role
 from playground.driver import Node
-from playground.explanations import Observation, Principle, describe_slots, name_of, summarize
-from playground.lessons import CHALLENGES, FREE_PLAY, SCENARIOS, Lesson, expand, solution, with_every_rule
+from playground.explanations import Observation, Principle, name_of, summarize
+from playground.lessons import CHALLENGES, FREE_PLAY, GUIDE, SCENARIOS, TOUR, Lesson, expand, solution, with_every_rule
 from playground.rules import Rule
-from playground.run import Run, Setup, Turn
+from playground.run import Run, Setup, Tally, Turn
 
 Json = dict[str, Any]
 
-_LESSONS: Final[dict[str, Lesson]] = {"free": FREE_PLAY, **{r.value: c for r, c in CHALLENGES.items()}, **SCENARIOS}
+_LESSONS: Final[dict[str, Lesson]] = {
+    "tour": TOUR,
+    "free": FREE_PLAY,
+    **{r.value: c for r, c in CHALLENGES.items()},
+    **SCENARIOS,
+}
+_ROLES: Final = {Role.FOLLOWER: "acceptor", Role.CANDIDATE: "proposer", Role.LEADER: "leader"}
 _COLORS: Final = ("red", "blue", "green", "amber", "violet")  # the values; the page draws each in its color
 
 
@@ -54,7 +60,16 @@ class Page:
                 "state": state,
                 "nodes": [_node(run, node) for node in run.nodes.values()],
                 "turns": [_turn(turn) for turn in run.turns],
-                "disagreement": run.disagreement(),
+                "messages": [
+                    _message(name, packet.delivery.message) | {"sentIn": packet.sent_in}
+                    for name, packet in run.in_flight().items()
+                ],
+                "chosen": [
+                    {"slot": each.slot, "value": each.value, "by": sorted(run.proposals[each].agreed)}
+                    for each in {(each.slot, each.value): each for each in run.chosen}.values()
+                ],
+                "violation": run.violation(),
+                "guide": _guide(run) if state["lesson"] == "tour" else None,
                 "next": state["moves"][state["at"]] if state["at"] < len(state["moves"]) else run.next_move(),
             }
         )
@@ -65,8 +80,8 @@ class Page:
 
     def _open(self, fields: dict[str, str]) -> Json:
         """Bring the run to the place that a link names, and return all the link's fields."""
-        name, size = fields.get("lesson", "free"), fields.get("nodes", "3")
-        if name not in _LESSONS or size not in (("3",) if name in SCENARIOS else ("3", "5")):
+        name, size = fields.get("lesson", "free" if fields else "tour"), fields.get("nodes", "3")
+        if name not in _LESSONS or size not in (("3",) if _LESSONS[name].script else ("3", "5")):
             raise ValueError(f"there is no lesson {name[:40]!r} for {size[:9]} nodes")
         lesson = _LESSONS[name]
         off = frozenset(map(Rule, _split(fields["off"]))) if "off" in fields else lesson.setup.off
@@ -81,6 +96,8 @@ class Page:
         if not (position := fields.get("at", str(at))).isdecimal():
             raise ValueError(f"{position[:40]!r} is not a number of moves")
         made = moves[: int(position)]
+        if lesson is TOUR and _is_on_tour(made):  # also after undoing a move of one's own
+            moves = list(GUIDE)
         if setup != self._run.setup or made[: len(self._run.turns)] != self._run.moves:
             self._run = Run(setup)
         self._run.play(made[len(self._run.turns) :])
@@ -97,26 +114,34 @@ def _unused_value(run: Run) -> str:
     return next(value for value in values if value not in used)
 
 
-def _log(decided: Sequence[str], now: Observation) -> list[Json]:
-    stored = RecoveredState.from_records(now.records, configurations=()).accepted
-    log: list[Json] = [{"value": value, "state": "decided"} for value in decided]
-    for slot in range(len(decided), max(stored, default=-1) + 1):
-        if (vote := stored.get(Slot(slot))) is None:
-            log.append({"value": "", "state": "empty"})
-        else:
-            log.append(
-                {"value": name_of(vote.value), "state": "learned" if vote.learned else f"voted at {vote.ballot}"}
-            )
-    return log
+def _is_on_tour(moves: list[str]) -> bool:
+    return moves == list(GUIDE)[: len(moves)]
+
+
+def _guide(run: Run) -> Json:
+    """Return what the guided round says now. `step` is None once the learner has left it."""
+    if not _is_on_tour(run.moves):
+        return {"step": None, "text": "You have left the guided round. Explore, or press Undo until it resumes."}
+    return {"step": len(run.moves), "text": [*GUIDE.values(), TOUR.text][len(run.moves)]}
+
+
+def _tally(tally: Tally) -> Json:
+    return {"acceptors": tally.acceptors, "quorum": tally.quorum, "agreed": sorted(tally.agreed)}
+
+
+def _accepted(node: Node, now: Observation) -> list[Json]:
+    """Return the last proposal that the node has accepted in each slot."""
+    latest = {record.slot: record for record in now.records if isinstance(record, AcceptRecord)}
+    return [
+        {"slot": slot, "value": name_of(record.value), "ballot": str(record.ballot), "isSynced": record in node.log}
+        for slot, record in sorted(latest.items())
+    ]
 
 
 def _node(run: Run, node: Node) -> Json:
-    now, decided = Observation.of(node), run.decided[node.id]
-    disk = [{"text": _record(each), "isSynced": index < len(node.log)} for index, each in enumerate(now.records)]
-    if decided:  # the state machine, which keeps all its slots in a crash here
-        disk.append({"text": f"{describe_slots(0, len(decided))} decided", "isSynced": True})
-    members = run.members(node.id)
-    role = now.role.value if node.id in members.voters else "learner" if node.id in members.learners else "not a member"
+    now, members = Observation.of(node), run.members(node.id)
+    role = _ROLES[now.role] if node.id in members.voters else "learner" if node.id in members.learners else "no member"
+    promises, acceptances = run.promises(node.id), run.acceptances(node.id)
     moves = [
         f"campaign.{node.id}",
         f"propose.{node.id}.{_unused_value(run)}",
@@ -129,23 +154,30 @@ def _node(run: Run, node: Node) -> Json:
         "id": node.id,
         "role": "down" if node.id in run.down else role,
         "isCutOff": node.id in run.cut_off,
+        "promises": promises and _tally(promises),
+        "accepts": acceptances and _tally(acceptances[1]) | {"value": acceptances[0].value},
         "promised": str(now.promised) if now.promised.round else "",
-        "log": _log(decided, now),
-        "disk": disk,
+        "isPromiseSynced": RecoveredState.from_records(node.log, configurations=()).promised == now.promised,
+        "accepted": _accepted(node, now),
+        "learned": run.decided[node.id],
         "actions": [{"move": move, "obstacle": (why := run.obstacle(move)) and why.text} for move in moves],
-        "inbox": [
-            {"name": name, "text": summarize(packet.delivery.message), "sentIn": packet.sent_in}
-            for name, packet in run.in_flight().items()
-            if packet.delivery.node == node.id
-        ],
     }
 
 
-def _record(record: Record) -> str:
-    if isinstance(record, PromiseRecord):
-        return f"promise {record.ballot}"
-    source = "from a peer" if isinstance(record, LearnRecord) else f"at {record.ballot}"
-    return f"slot {record.slot}: {name_of(record.value)} {source}"
+def _message(name: str, message: object) -> Json:
+    """Describe a message in flight. `detail` is the little that fits beside its kind."""
+    match message:
+        case Promise():
+            detail = " ".join([str(message.ballot), *(name_of(entry.value) for entry in message.accepted[-1:])])
+        case Accept():
+            detail = f"{message.ballot} {name_of(message.value).partition(' ')[0]}"
+        case Prepare() | Accepted():
+            detail = str(message.ballot)
+        case Nack():
+            detail = str(message.promised)
+        case _:
+            detail = ""
+    return {"name": name, "detail": detail, "text": summarize(message)}
 
 
 def _turn(turn: Turn) -> Json:

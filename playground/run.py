@@ -15,10 +15,10 @@ Moves do not name a message's contents, so the same ones can be tried under othe
 import re
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple
 
-from kvstore.paxos import AcceptorId, Ballot, Configuration, Slot
+from kvstore.paxos import Accept, Accepted, AcceptorId, AcceptRecord, Ballot, Configuration, Promise, Role, Slot
 from playground.driver import (
     Campaign,
     Crash,
@@ -31,7 +31,6 @@ from playground.driver import (
     Step,
     Sync,
     Timeout,
-    Vote,
 )
 from playground.explanations import Explanation, Observation, Outcome, Principle, name_of
 from playground.rules import Rule, switched_off
@@ -71,6 +70,27 @@ class Packet:
     sent_in: int
 
 
+class Proposal(NamedTuple):
+    """A value, by its name, that was proposed for a slot."""
+
+    slot: Slot
+    ballot: Ballot
+    value: str
+
+
+@dataclass(slots=True)
+class Tally:
+    """The `acceptors` that are asked, how many of them are a `quorum`, and those that have `agreed`."""
+
+    acceptors: tuple[AcceptorId, ...]
+    quorum: int
+    agreed: set[AcceptorId] = field(default_factory=set)
+
+    def among(self, agreed: Iterable[AcceptorId]) -> "Tally":
+        """Return the tally of the same acceptors for other answers."""
+        return Tally(self.acceptors, self.quorum, set(agreed).intersection(self.acceptors))
+
+
 @dataclass(slots=True)
 class Turn:
     """A move that was made at `node`, with the `packet` that it handled and the values that the node `decided`."""
@@ -85,7 +105,13 @@ class Turn:
 
 
 class Run:
-    """The nodes and the network after `turns`. `decided` holds the names of each node's decided values, by slot."""
+    """The nodes and the network after `turns`.
+
+    Attributes:
+        decided: The names of the values that each node has learned, by slot.
+        proposals: Who has ever accepted each proposal, which no node knows in full.
+        chosen: The proposals that a quorum has accepted, in the order in which that happened.
+    """
 
     def __init__(self, setup: Setup) -> None:
         self.setup = setup
@@ -97,7 +123,9 @@ class Run:
         self.cut_off: set[AcceptorId] = set()
         self.turns: list[Turn] = []
         self._packets: list[Packet] = []
-        self._votes: set[tuple[AcceptorId, Slot, Ballot, str]] = set()
+        self.proposals: dict[Proposal, Tally] = {}
+        self.chosen: list[Proposal] = []
+        self._received: dict[AcceptorId, list[Deliver]] = {node: [] for node in self.nodes}  # since its last start
 
     @property
     def moves(self) -> list[str]:
@@ -116,14 +144,54 @@ class Run:
         """Return the newest configuration that `node` knows of."""
         return self.nodes[node].paxos.configurations()[-1].configuration
 
+    def violation(self) -> str:
+        """Describe two values that are chosen in one slot, whether or not any node knows, or return ""."""
+        first: dict[Slot, str] = {}
+        for slot, _, value in self.chosen:
+            if first.setdefault(slot, value) != value:
+                return f"Both {first[slot]} and {value} are chosen in slot {slot}."
+        return self.disagreement()
+
+    def promises(self, node: AcceptorId) -> Tally | None:
+        """Return the promises that `node` has collected for its ballot, or None if it is no proposer now."""
+        paxos = self.nodes[node].paxos
+        if paxos.status().role is Role.FOLLOWER:
+            return None
+        agreed = [
+            each.sender
+            for each in self._received[node]
+            if isinstance(each.message, Promise) and each.message.ballot == paxos.ballot
+        ]
+        if paxos.promised == paxos.ballot or Rule.SYNC in self.setup.off:
+            agreed.append(node)
+        with switched_off(self.setup.off):
+            return _tally(paxos.configurations()[0].configuration).among(agreed)
+
+    def acceptances(self, node: AcceptorId) -> tuple[Proposal, Tally] | None:
+        """Return a leader's first open proposal, or else its last, with the acceptances that it has heard of."""
+        paxos = self.nodes[node].paxos
+        own = [proposal for proposal in self.proposals if paxos.is_leader and proposal.ballot == paxos.ballot]
+        if not own:
+            return None
+        proposal = next((each for each in own if each.slot >= len(self.decided[node])), own[-1])
+        agreed = [
+            each.sender
+            for each in self._received[node]
+            if isinstance(reply := each.message, Accepted)
+            and reply.ballot == proposal.ballot
+            and reply.start <= proposal.slot < reply.end
+        ]
+        tally = self.proposals[proposal]
+        return proposal, tally.among([*agreed, *tally.agreed & {node}])
+
     def disagreement(self) -> str:
-        """Describe two different decisions in one slot, or return "" if there are none."""
+        """Describe two different values that nodes have learned in one slot, or return "" if there are none."""
         first: dict[int, tuple[AcceptorId, str]] = {}
         for node, values in self.decided.items():
             for slot, value in enumerate(values):
                 other, others_value = first.setdefault(slot, (node, value))
                 if value != others_value:
-                    return f"In slot {slot}, node {other} decided {others_value} and node {node} decided {value}."
+                    return f"In slot {slot}, node {other} learned {others_value} and node {node} learned {value}."
         return ""
 
     def obstacle(self, move: str) -> Explanation | None:
@@ -141,7 +209,7 @@ class Run:
         if (node in self.down) != (verb == "restart"):
             return Explanation(f"Node {node} is {'down' if node in self.down else 'running'}.", Principle.FAULTS)
         if verb == "campaign" and node not in self.members(node).voters:
-            return Explanation(f"Node {node} is not a voter.", Principle.MEMBERS)
+            return Explanation(f"Node {node} is not an acceptor.", Principle.MEMBERS)
         with switched_off(self.setup.off):
             if verb == "restart" or self.nodes[node].can_take(_step(verb, node, rest)):
                 return None
@@ -150,8 +218,8 @@ class Run:
         if verb == "campaign":
             return Explanation(f"Node {node} has a ballot already, until it times out or loses.", Principle.BALLOTS)
         if self.nodes[node].paxos.is_leader:
-            return Explanation(f"Node {node} must first get earlier slots decided.", Principle.MAJORITY)
-        return Explanation(f"Node {node} cannot propose until enough promises make it leader.", Principle.MAJORITY)
+            return Explanation(f"Node {node} must first get values chosen in earlier slots.", Principle.MAJORITY)
+        return Explanation(f"Node {node} cannot propose until a quorum has promised.", Principle.MAJORITY)
 
     def play(self, moves: Iterable[str]) -> None:
         """Make the moves. Raises ValueError at one that is malformed or beyond `MOVES_MAX`."""
@@ -215,6 +283,7 @@ class Run:
                     return Explanation(f"The {rest[1]} from node {node} to node {turn.node} {fate}.", Principle.FAULTS)
                 if verb == "repeat":
                     self._packets.append(turn.packet)
+                self._received[turn.node].append(delivery)
                 return self._take(turn, delivery)
             case "cut":
                 self.cut_off.add(node)
@@ -228,8 +297,8 @@ class Run:
                 return Explanation(f"Node {node} crashes, and loses {loss}.", Principle.SYNC)
             case "restart":
                 self.down.remove(node)
-                found = "what is on its disk" if self.nodes[node].log else "no promise and no vote on its disk"
-                return Explanation(f"Node {node} restarts as a follower, with {found}.", Principle.SYNC)
+                found = "what is on its disk" if self.nodes[node].log else "nothing on its disk"
+                return Explanation(f"Node {node} restarts with {found}.", Principle.SYNC)
             case _:
                 return self._take(turn, _step(verb, node, rest))
 
@@ -244,16 +313,16 @@ class Run:
             self._crash(turn)
             text = f"Node {node.id} stops, because the core has noticed something impossible: {error!r}."
             return Explanation(text, Principle[min(self.setup.off).name])
-        chosen_before = self._chosen()
         self._record(turn, events)
+        newly_chosen = self._count_acceptances(node, before, events)
         after = Observation.of(node)
         text, principle = Outcome(step, before, after, events, self.setup.off).explain()
         if node.pending_writes and after.records != before.records:
             wait = "does not wait for" if Rule.SYNC in self.setup.off else "must now wait for"
             text, principle = f"{text} It {wait} its disk.", Principle.SYNC
-        for slot, value in sorted(self._chosen() - chosen_before):
+        for slot, _, value in newly_chosen:
             if not any(value in values[slot : slot + 1] for values in self.decided.values()):
-                text += f" With its vote, {value} is chosen in slot {slot}, but no node knows yet."
+                text += f" A quorum has now accepted {value}, so it is chosen in slot {slot}, but no node knows yet."
         unreachable = sorted({str(e.node) for e in events if isinstance(e, Deliver) and not self._can_arrive(e)})
         if unreachable:
             text += f" It cannot reach node {' or '.join(unreachable)}."
@@ -261,24 +330,43 @@ class Run:
             text += " A copy of the message stays in flight."
         return Explanation(text, principle)
 
-    def _chosen(self) -> set[tuple[Slot, str]]:
-        """Return the values that a majority has on disk in one ballot, or none if the voters can change."""
-        counts = Counter(vote[1:] for vote in self._votes if not self.setup.spares)
-        return {(slot, value) for (slot, _, value), votes in counts.items() if 2 * votes > self.setup.size}
+    def _count_acceptances(self, node: Node, before: Observation, events: list[Event]) -> list[Proposal]:
+        """Update `proposals` and `chosen` after a step, and return the values that are chosen for the first time."""
+        now = Observation.of(node)
+        known = replace(now, members=before.members | now.members)  # the step may have decided a slot, too
+        for sent in events:
+            if isinstance(sent, Deliver) and isinstance(accept := sent.message, Accept):
+                proposal = Proposal(accept.slot, accept.ballot, name_of(accept.value))
+                if proposal not in self.proposals:
+                    self.proposals[proposal] = _tally(known.members_at(accept.slot))
+        # An acceptor has accepted as soon as it may say so.
+        for record in now.records if Rule.SYNC in self.setup.off else node.log:
+            if isinstance(record, AcceptRecord):
+                tally = self.proposals.get(Proposal(record.slot, record.ballot, name_of(record.value)))
+                if tally is not None and node.id in tally.acceptors:
+                    tally.agreed.add(node.id)
+        earlier = {(proposal.slot, proposal.value) for proposal in self.chosen}
+        new = [p for p, tally in self.proposals.items() if len(tally.agreed) >= tally.quorum and p not in self.chosen]
+        self.chosen += new
+        return [proposal for proposal in new if (proposal.slot, proposal.value) not in earlier]
 
     def _crash(self, turn: Turn) -> None:
         """Recover the node at once, as the driver does, but keep all inputs from it until its restart."""
         self.down.add(turn.node)
+        self._received[turn.node].clear()
         self._record(turn, self.nodes[turn.node].take(Crash(turn.node), decided_end=0))
 
     def _record(self, turn: Turn, events: list[Event]) -> None:
         turn.decided = [name_of(event.value) for event in events if isinstance(event, Decision)]
         self.decided[turn.node] += turn.decided
-        self._votes |= {(e.node, e.slot, e.ballot, name_of(e.value)) for e in events if isinstance(e, Vote)}
         self._packets += [Packet(e, len(self.turns)) for e in events if isinstance(e, Deliver) and self._can_arrive(e)]
 
     def _can_arrive(self, delivery: Deliver) -> bool:
         return delivery.node not in self.down and self.cut_off.isdisjoint((delivery.sender, delivery.node))
+
+
+def _tally(members: Configuration) -> Tally:
+    return Tally(members.voters, members.quorum_size)
 
 
 def _step(verb: str, node: AcceptorId, rest: list[str]) -> Step:

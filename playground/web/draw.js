@@ -2,19 +2,18 @@
 
 const VALUE = /\b((?:red|blue|green|amber|violet)\d*)\b/;
 const ACTIONS = {
-  campaign: ["Campaign", "Try to become leader now"],
-  propose: ["Propose", "Ask for votes for a new value"],
-  sync: ["Sync disk", "Finish the oldest pending write"],
+  campaign: ["Prepare", "Start phase 1 with a new ballot"],
+  propose: ["Propose", "Start phase 2 for a new value"],
+  sync: ["Sync disk", "Finish the oldest pending write. A crash loses what is dashed"],
   timeout: ["Timer", "Let this node's next timer fire"],
   crash: ["Crash", "Stop the node; only its disk survives"],
   restart: ["Restart", "Start the node from its disk"],
   cut: ["Cut off", "Lose all messages to and from this node"],
-  reconnect: ["Reconnect", "Let messages through again"],
-  deliver: ["Deliver", "Let this message arrive"],
-  drop: ["Drop", "Lose this message"],
-  repeat: ["Repeat", "Let it arrive, and keep a copy in flight"],
+  reconnect: ["Connect", "Let messages through again"],
   members: ["Members"],
 };
+const SYMBOLS = { Heartbeat: "♥\ufe0e", HeartbeatReply: "♡" }; // small, because there are many and they matter least
+const FATES = { deliver: "Deliver", drop: "Drop", repeat: "Duplicate" };
 
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
@@ -36,75 +35,132 @@ function moveButton({ move, obstacle }, planned) {
   const [label, help] = ACTIONS[verb];
   const classes = `${verb} ${move === planned ? "planned" : ""}`;
   const attributes = { class: classes, "data-move": move, title: obstacle ?? help, "aria-disabled": Boolean(obstacle) };
-  return html("button", attributes, verb === "propose" ? `${label} ${value}` : label);
+  return html("button", attributes, label, verb === "propose" && !obstacle && html("span", {}, ` ${value}`));
 }
 
-function message({ name, text, sentIn }, planned) {
-  const [sender, , kind] = name.split(".");
-  const group = { role: "group", "aria-label": `${kind} from ${sender}` };
-  return html("div", { class: `message ${kind}`, "data-sent-in": sentIn, ...group },
-    html("p", {}, html("strong", {}, kind), " ", html("small", {}, `from ${sender}`)),
-    html("p", { class: "says" }, colored(text)),
-    html("div", { class: "row" }, ["deliver", "drop", "repeat"].map((v) => moveButton({ move: `${v}.${name}` }, planned))));
+/** Return one numbered dot for each acceptor, filled if it has agreed. */
+function tally({ acceptors, agreed, quorum, value }, phase) {
+  const hasQuorum = agreed.length >= quorum;
+  const label = `${agreed.length} of ${acceptors.length}; a quorum is ${quorum}`;
+  return html("span", { class: `tally ${phase} ${value ? colorOf(value) : ""}`, role: "img", "aria-label": label, title: label },
+    acceptors.map((id) => html("i", { class: agreed.includes(id) ? "agreed" : "" }, String(id))),
+    html("small", { class: hasQuorum ? "quorum" : "" }, hasQuorum ? "✓ quorum" : `${agreed.length} of ${quorum} needed`));
 }
 
-function slot({ value, state }, index) {
-  return html("div", { class: `slot ${colorOf(value)} ${state === "decided" ? "decided" : ""}` },
-    html("span", {}, html("small", {}, `slot ${index}: `), html("b", {}, value)), " ", html("small", {}, state));
+function slot({ slot, value, ballot, isSynced = true }) {
+  const classes = `slot ${colorOf(value)} ${ballot ? "" : "learned"} ${isSynced ? "" : "pending"}`;
+  const title = `${value} in slot ${slot}${ballot ? ` at ballot ${ballot}` : ""}${isSynced ? "" : ", not yet on disk"}`;
+  return html("span", { class: classes, title }, html("small", {}, html("span", {}, "slot "), `${slot}:`), html("b", {}, value), ballot && html("small", {}, html("span", {}, "at "), ballot));
 }
 
-function record({ text, isSynced }) {
-  return html("span", { class: isSynced ? "record" : "record pending" }, colored(text), !isSynced && " (not synced)");
+function fact(name, content) {
+  const isEmpty = !content || content.length === 0;
+  return html("div", { class: name.toLowerCase() },
+    html("dt", {}, name), html("dd", {}, isEmpty ? html("span", { class: "none" }, "–") : content));
 }
 
-function fact(name, parts, otherwise) {
-  const content = parts.length ? parts : html("span", { class: "none" }, otherwise);
-  return [html("dt", {}, name), html("dd", { class: name.toLowerCase() }, content)];
-}
+const role = (name, ...facts) => html("div", { class: "part" }, html("h3", {}, name), html("dl", {}, facts));
 
-/** Return a node's card and the messages on their way to it. `planned` is the move that a script makes next. */
-export function nodeColumn(node, { isActive, planned }) {
-  const classes = `card panel ${isActive ? "active" : ""} ${node.isCutOff ? "cut-off" : ""}`;
-  const buttons = node.actions.map((action) => moveButton(action, planned));
-  // What matters most goes on top: the newest messages, other than heartbeats.
-  const inbox = node.inbox.toReversed().sort((a, b) => a.name.includes("Heartbeat") - b.name.includes("Heartbeat"));
-  return html("section", { id: `node-${node.id}`, class: "node", "aria-label": `Node ${node.id}`, tabindex: -1 },
-    html("div", { class: classes, "data-role": node.role },
-      html("div", { class: "row" },
-        html("h2", {}, `Node ${node.id}`),
+/** Return a node's card. `planned` is the move that a script makes next. */
+export function nodeCard(node, { isActive, planned }) {
+  const classes = `node ${isActive ? "active" : ""} ${node.isCutOff ? "cut-off" : ""}`;
+  const promised = node.promised && html("b", { class: node.isPromiseSynced ? "" : "pending" }, node.promised);
+  const buttons = (verbs) => node.actions.filter(({ move }) => verbs.test(move)).map((each) => moveButton(each, planned));
+  return html("section", { id: `node-${node.id}`, class: classes, "data-role": node.role, "aria-label": `Node ${node.id}`, tabindex: -1 },
+    html("div", { class: "name" },
+      html("h2", {}, `Node ${node.id}`),
+      html("span", { class: "flags" },
         node.isCutOff && html("span", { class: "badge offline" }, "cut off"),
-        html("span", { class: "badge role" }, node.role)),
-      html("dl", {},
-        fact("Promised", node.promised ? [html("b", {}, `ballot ${node.promised}`)] : [], "nothing"),
-        fact("Log", node.log.map(slot), "empty"),
-        fact("Disk", node.disk.map(record), "empty")),
-      html("div", { class: "row actions" }, buttons.slice(0, -3)),
-      html("div", { class: "row actions" }, buttons.slice(-3))),
-    html("div", { class: "inbox" },
-      html("h3", {}, `↑ In flight to node ${node.id}`),
-      inbox.length ? inbox.map((each) => message(each, planned)) : html("p", { class: "none" }, "no messages")));
+        buttons(/^sync/)),
+      html("span", { class: "badge role" }, node.role)),
+    html("div", { class: "actions" },
+      html("div", {}, buttons(/^(campaign|propose)/)), html("div", {}, buttons(/^(timeout|crash|restart|cut|reconnect)/))),
+    role("Proposer",
+      fact("Promises", node.promises && tally(node.promises, "Promise")),
+      fact("Accepts", node.accepts && tally(node.accepts, "Accept"))),
+    role("Acceptor", fact("Promised", promised), fact("Accepted", node.accepted.map(slot))),
+    role("Learner", fact("Learned", node.learned.map((value, index) => slot({ slot: index, value })))));
 }
 
-/** Return a sequence diagram with one row for each turn. A row's `data-at` is the position just after it. */
+/** Return the values that are chosen, each with the acceptors that have accepted it. */
+export const chosenValues = (chosen) =>
+  chosen.map(({ slot, value, by }) => [...colored(value), ` in slot ${slot} (acceptors ${by.join(", ")})`]);
+
+// The network. Each direction between two nodes is a wire, which leaves its sender at the bottom, and runs across and
+// up to its receiver. Shorter wires lie inside longer ones, so that those of three nodes never cross.
+
+/** Return where a wire meets `node`, in steps from the middle of its card. The upper wire of a pair points right. */
+function port(node, peer, size, isUpper) {
+  const isLeft = peer < node;
+  const pair = isLeft ? node - peer - 1 : node - 1 + size - peer;
+  return 2 * pair + (isLeft === isUpper ? 0 : 1) - (size - 1.5);
+}
+
+function messageButton({ name, detail, text, sentIn, copies }, { fate, planned }) {
+  const [sender, receiver, kind] = name.split(".");
+  const isPlanned = planned?.slice(planned.indexOf(".") + 1) === name;
+  return html("button", {
+    class: `message ${kind} ${isPlanned ? "planned" : ""}`, "data-move": `${fate}.${name}`, "data-sent-in": sentIn,
+    "data-says": `Node ${sender} to node ${receiver}: “${text}”`, title: text,
+    "aria-label": `${FATES[fate]} ${kind} from ${sender} to ${receiver}`,
+  }, html("b", {}, SYMBOLS[kind] ?? kind), html("span", {}, copies > 1 ? `${copies}` : colored(detail)));
+}
+
+/** Keep only the oldest of a wire's heartbeats, which would otherwise crowd out the rest. */
+function withoutLaterHeartbeats(messages) {
+  const kindOf = ({ name }) => name.split(".")[2];
+  return messages.flatMap((message) => {
+    if (!kindOf(message).startsWith("Heartbeat")) return [message];
+    const alike = messages.filter((other) => kindOf(other) === kindOf(message));
+    return alike[0] === message ? [{ ...message, copies: alike.length }] : [];
+  });
+}
+
+/** Return the `wires` with their messages, the oldest nearest to its receiver, and the arrowheads at the `ports`. */
+export function network({ nodes, messages }, options) {
+  const size = nodes.length, wires = [], ports = [];
+  for (let span = 1; span < size; span++) {
+    for (const isUpper of [true, false]) {
+      for (let left = 1, right = left + span; right <= size; left++, right++) {
+        const [from, to] = isUpper ? [left, right] : [right, left];
+        const queue = withoutLaterHeartbeats(messages.filter(({ name }) => name.startsWith(`${from}.${to}.`)));
+        if (!queue.length && size > 3) continue; // there is no room for all twenty
+        const isBroken = nodes[from - 1].isCutOff || nodes[to - 1].isCutOff || nodes[to - 1].role === "down";
+        const state = `${queue.length ? "busy" : ""} ${isBroken ? "broken" : ""}`;
+        const ends = `--left: ${port(left, right, size, isUpper)}; --right: ${port(right, left, size, isUpper)}`;
+        const style = `grid-column: ${2 * left} / ${2 * right}; ${ends}`;
+        wires.push(html("div", { class: `wire ${isUpper ? "rightward" : "leftward"} ${state}`, style },
+          queue.map((message) => messageButton(message, options))));
+        ports.push(html("i", { class: state, style: `--node: ${to}; --port: ${port(to, from, size, isUpper)}` }));
+      }
+    }
+  }
+  return { wires, ports };
+}
+
+/** Return a sequence diagram with one row for each turn. An arrow runs from the turn that sent it to its arrival. */
 export function sequenceDiagram({ nodes, turns }) {
-  const width = 280, rowHeight = 28, height = Math.max(turns.length + 0.5, 4) * rowHeight;
+  const width = 260, rowHeight = 25, height = Math.max(turns.length + 0.5, 4) * rowHeight;
   const x = (node) => ((node - 0.5) * width) / nodes.length;
-  const y = (index) => (index + 0.7) * rowHeight;
+  const y = (index) => (index + 0.6) * rowHeight;
   const arrows = turns.map(({ move, node, sentIn, isLost }, index) => {
     if (sentIn === null) return null;
     const [, sender, , kind] = move.split(".");
-    const from = x(sender), side = Math.sign(x(node) - from), end = x(node) - side * (isLost ? 22 : 3);
-    const head = isLost ? "m-4 -4l8 8m0 -8l-8 8" : `m${-6 * side} -4l${6 * side} 4l${-6 * side} 4`;
-    return svg("g", { class: `arrow ${kind}` },
-      svg("path", { d: `M${from} ${y(index)}H${end}${head}` }),
-      svg("text", { x: (from + x(node)) / 2, y: y(index) - 6 }, kind));
+    const dx = x(node) - x(sender), dy = y(index) - y(sentIn);
+    const length = Math.hypot(dx, dy) - (isLost ? 20 : 3), angle = (Math.atan2(dy, dx) * 180) / Math.PI;
+    const head = isLost ? "m-4 -4l8 8m0 -8l-8 8" : "m-7 -3.5l7 3.5l-7 3.5";
+    const transform = `translate(${x(sender)} ${y(sentIn)}) rotate(${angle})`;
+    // The label lies on the arrow, near its head, and is turned over where it would be upside down.
+    const label = { transform: `translate(${length - 13})${dx < 0 ? " rotate(180)" : ""}`, y: -4, "text-anchor": dx < 0 ? "start" : "end" };
+    return svg("g", { class: `arrow ${kind}`, transform }, svg("path", { d: `M0 0H${length}${head}` }), svg("text", label, SYMBOLS[kind] ?? kind));
   });
   const marks = turns.map(({ move, node, sentIn, decided, isSkipped }, index) => {
     if (sentIn !== null && !decided.length) return null;
     const [verb, , value] = move.split(".");
     const shown = decided.at(-1) ?? (verb === "propose" && !isSkipped ? value : "");
-    const action = isSkipped ? "skipped" : `${ACTIONS[verb][0].toLowerCase()} ${nodes.length > 3 ? "" : shown}`.trim();
-    const text = decided.length ? "✓" : action, half = 6 + 3.1 * text.length;
+    // Where lanes are narrow, the label of a move that sends requests would hide theirs.
+    const action = () => (nodes.length > 3 && /campaign|propose/.test(verb) ? "•" : ACTIONS[verb][0].toLowerCase());
+    const text = decided.length ? "✓" : isSkipped ? "skipped" : action(), half = 6 + 3.1 * text.length;
     const middle = Math.min(Math.max(x(node), half + 1), width - half - 1);
     return svg("g", { class: `mark ${colorOf(shown)} ${decided.length ? "decided" : ""}` },
       svg("rect", { x: middle - half, y: y(index) - 10, width: 2 * half, height: 18, rx: 9 }),
@@ -117,13 +173,34 @@ export function sequenceDiagram({ nodes, turns }) {
     lifelines, arrows, marks, svg("g", { class: "rows" }, rows));
 }
 
-/** Let the messages that the last turn sent travel from their sender's card. */
-export function animateSending(turns) {
-  if (matchMedia("(prefers-reduced-motion: reduce)").matches) return;
-  const from = document.querySelector(".card.active").getBoundingClientRect();
-  for (const element of document.querySelectorAll(`[data-sent-in="${turns.length - 1}"]`)) {
-    const to = element.getBoundingClientRect();
-    const transform = `translate(${from.x - to.x}px, ${from.y + from.height / 3 - to.y}px) scale(0.4)`;
-    element.animate([{ transform, opacity: 0.2 }, {}], { duration: 450, easing: "ease-out" });
+const centerOf = (element) => {
+  const { x, y, width, height } = element.getBoundingClientRect();
+  return { x: x + width / 2, y: y + height / 2 };
+};
+
+/** Return the transform that takes a message to the bottom of a node's card. */
+function towards(card, message) {
+  const from = centerOf(message);
+  return `translate(${centerOf(card).x - from.x}px, ${card.getBoundingClientRect().bottom - from.y}px) scale(0.5)`;
+}
+
+/** Call `redraw`, which makes `move`. Let its message travel to the receiver, and the answers away from there. */
+export function animated(move, redraw) {
+  if (matchMedia("(prefers-reduced-motion: reduce)").matches) return redraw();
+  const message = document.querySelector(`.message[data-move$="${move.slice(move.indexOf("."))}"]`);
+  const box = message?.getBoundingClientRect(), direction = message?.parentElement.className;
+  const turns = redraw();
+  if (!turns) return turns;
+  const card = document.querySelector(".node.active"), timing = { duration: 400, easing: "ease-in-out", fill: "backwards" };
+  if (message) {
+    const ghost = html("div", { class: `ghost ${direction.match(/\w+ward/)}`, inert: "", style: `left: ${box.x}px; top: ${box.y}px` },
+      html("span", { class: message.className.replace("planned", "") }, [...message.children]));
+    document.body.append(ghost);
+    const transform = turns.at(-1).isLost ? "translateY(30px) rotate(20deg)" : towards(card, ghost);
+    ghost.animate([{}, { transform, opacity: 0.2 }], timing).finished.then(() => ghost.remove());
   }
+  for (const sent of document.querySelectorAll(`[data-sent-in="${turns.length - 1}"]`)) {
+    sent.animate([{ transform: towards(card, sent), opacity: 0 }, {}], { ...timing, delay: message ? 350 : 0 });
+  }
+  return turns;
 }

@@ -1,10 +1,13 @@
 // The controls. Every change makes a new link fragment, for which page.py returns all that is drawn.
 
-import { animateSending, colored, html, nodeColumn, sequenceDiagram } from "./draw.js";
+import { animated, chosenValues, colored, html, network, nodeCard, sequenceDiagram } from "./draw.js";
 import { startPage } from "./python.js";
 
 const $ = (selector) => document.querySelector(selector);
 const $$ = (selector) => [...document.querySelectorAll(selector)];
+
+const LOOKING_MS = 1200;
+const READING_MS_PER_CHARACTER = 55; // about 190 words per minute
 
 let page, catalog, view;
 let playTimer = null;
@@ -36,9 +39,8 @@ const change = (fields) => open(fragmentOf({ ...view.state, ...fields }));
 /** Make a move. The moves that were still to come are kept only if it is the first of them. */
 function make(move) {
   const { moves, at } = view.state;
-  const isMade = change({ moves: moves[at] === move ? moves : [...moves.slice(0, at), move], at: at + 1 });
-  if (isMade) animateSending(view.turns);
-  return isMade;
+  const fields = { moves: moves[at] === move ? moves : [...moves.slice(0, at), move], at: at + 1 };
+  return Boolean(animated(move, () => change(fields) && view.turns));
 }
 
 function step() {
@@ -52,8 +54,14 @@ function play() {
   const end = view.state.at < view.state.moves.length ? view.state.moves.length : Infinity;
   const advance = () => {
     if (!step() || !view.next || view.state.at === end) return pause();
-    playTimer = setTimeout(advance, 24 * view.turns.at(-1).text.length); // longer sentences stay longer
+    wait();
   };
+  const wait = () => {
+    clearTimeout(playTimer);
+    const characters = view.turns.at(-1).text.length + (view.guide?.text.length ?? 0);
+    playTimer = setTimeout(advance, (LOOKING_MS + READING_MS_PER_CHARACTER * characters) / $("#speed").value);
+  };
+  $("#speed").onchange = () => playTimer !== null && wait();
   $("#play").textContent = "Pause";
   advance();
 }
@@ -74,66 +82,79 @@ function narrate(sentence, principle) {
   const isOff = view.state.off.includes(principle);
   $("#principle").append(
     html("b", { class: isOff ? "off" : "" }, isOff ? `Switched off: ${title}.` : `${title}.`),
-    ` ${statement} `,
+    " ", html("span", {}, `${statement} `),
     html("cite", {}, `Paxos Made Simple, §${section}`));
 }
 
-function drawLesson({ state }) {
+function drawLesson({ state, guide }) {
   const { title, text, hint } = catalog.lessons[state.lesson];
   const isChallenge = state.lesson in catalog.solutions, isScenario = catalog.scenarios.includes(state.lesson);
-  $("#title").textContent = isChallenge ? `Challenge: ${title}` : title;
-  if (isChallenge && !state.off.includes(state.lesson)) {
+  const isGuiding = Boolean(guide) && guide.step !== null, isTourOver = isGuiding && guide.step === state.moves.length;
+  $("#title").textContent = isGuiding && !isTourOver ? `Step ${guide.step + 1} of ${state.moves.length}.` : `${title}.`;
+  $("main").classList.toggle("guided", isGuiding);
+  $("#first-challenge").hidden = !isTourOver;
+  if (guide) {
+    $("#intro").replaceChildren(...colored(guide.text));
+  } else if (isChallenge && !state.off.includes(state.lesson)) {
     $("#intro").textContent = `“${catalog.principles[state.lesson][0]}” is on again. See where it stops your moves.`;
   } else {
-    const goal = isChallenge ? html("strong", {}, " Make two nodes decide different values in one slot.") : "";
-    $("#intro").replaceChildren(...colored(text), goal);
+    const goal = isChallenge ? html("strong", {}, "Get two values chosen in one slot.") : "";
+    $("#intro").replaceChildren(...colored(text), " ", goal);
   }
   $("#hint").textContent = hint;
   $("#help").hidden = !isChallenge;
   for (const link of $$("[data-lesson]")) link.setAttribute("aria-current", link.dataset.lesson === state.lesson);
   for (const input of $$("#rules input")) input.checked = !state.off.includes(input.value);
   $("#scenarios").value = isScenario ? state.lesson : "";
-  $("#settings").hidden = isScenario;
+  $("#lessons").value = state.lesson;
+  $("#settings").hidden = isScenario || Boolean(guide);
   $("#size").value = state.nodes;
   $("#disks").value = state.disks;
 }
 
-function drawPlayer({ state, turns, nodes, disagreement, next }) {
+function drawPlayer({ state, turns, guide }) {
   const turn = turns.at(-1);
   Object.assign($("#position"), { max: state.moves.length, value: state.at });
   $("#count").textContent = `${state.at} / ${state.moves.length}`;
   $("#undo").setAttribute("aria-disabled", !turn);
   if (turn) narrate(turn.isSkipped ? `This move is now impossible. ${turn.text}` : turn.text, turn.principle);
+  else if (guide) narrate("What each move does is explained here. Step makes the next one for you.");
   else if (state.moves.length) narrate("Press Play or Step to watch. You can take over at any point.");
-  else narrate("Nothing happens until you say so. Press Campaign on a node, then deliver its messages. Or press Play.");
-
-  const hasDecided = nodes.some((node) => node.log[0]?.state === "decided");
-  const broken = state.off.join() === state.lesson ? "Solved: you broke Paxos! " : "Agreement is broken. ";
-  const safe = hasDecided ? "No two nodes have decided differently." : "Nothing is decided yet.";
-  const advice = next ? "" : " Your move: propose a value at a leader, or change the faults.";
-  const verdict = [html("b", {}, disagreement ? broken : "Agreement holds. "), ...colored(disagreement || safe + advice)];
-  const line = html("span", {}, verdict);
-  if (line.textContent !== $("#verdict p").textContent) $("#verdict p").replaceChildren(line); // announce only news
-  $("#verdict").classList.toggle("broken", Boolean(disagreement));
-  $("#every-rule").hidden = !disagreement;
+  else narrate("Nothing happens until you say so. Press Prepare on a node, then deliver its messages. Or press Play.");
 }
 
-function drawNodes({ state, turns, nodes }) {
-  const focused = document.activeElement, column = focused.closest(".node");
-  const planned = state.moves[state.at];
-  $("#nodes").dataset.size = nodes.length;
-  $("#nodes").replaceChildren(...nodes.map((n) => nodeColumn(n, { isActive: n.id === turns.at(-1)?.node, planned })));
+function drawVerdict({ state, chosen, violation }) {
+  const broken = state.off.join() === state.lesson ? "Solved: you broke Paxos! " : "Agreement is violated. ";
+  const latest = chosenValues(chosen.slice(-2)).flatMap((parts, index) => (index ? [" and ", ...parts] : parts));
+  const safe = chosen.length ? [chosen.length > 2 ? "Last chosen: " : "Chosen: ", ...latest] : ["Nothing is chosen yet."];
+  const line = html("span", {}, html("b", {}, violation ? broken : "Agreement holds. "), violation ? colored(violation) : safe);
+  if (line.textContent !== $("#verdict p").textContent) $("#verdict p").replaceChildren(line); // announce only news
+  $("#verdict").classList.toggle("broken", Boolean(violation));
+  $("#every-rule").hidden = !violation;
+}
+
+function drawCluster({ state, turns, nodes, messages }) {
+  const focused = document.activeElement, planned = state.moves[state.at], activeId = turns.at(-1)?.node;
+  const fate = $("#fates :checked").value, { wires, ports } = network({ nodes, messages }, { fate, planned });
+  Object.assign($("#cluster").dataset, { size: nodes.length, fate });
+  $("#cluster").style.setProperty("--size", nodes.length);
+  $("#nodes").replaceChildren(...nodes.map((node) => nodeCard(node, { isActive: node.id === activeId, planned })));
+  $("#ports").replaceChildren(...ports);
+  $("#network").replaceChildren(...wires);
+  $("#says").replaceChildren();
+  for (const list of $$(".node dd")) list.scrollTop = list.scrollHeight; // to the newest slots
   // The focused button has been replaced. Keep a keyboard user's place.
-  if (column) ($(`[data-move="${focused.dataset.move}"]`) ?? $(`#${column.id}`))?.focus({ preventScroll: true });
+  if (!focused.isConnected) ($(`[data-move="${focused.dataset.move}"]`) ?? $(`#node-${activeId}`))?.focus({ preventScroll: true });
 }
 
 function draw() {
   drawLesson(view);
   drawPlayer(view);
-  drawNodes(view);
-  $("#lanes").replaceChildren(...view.nodes.map(({ id }) => html("span", {}, `Node ${id}`)));
+  drawVerdict(view);
+  drawCluster(view);
+  $("#lanes").replaceChildren(...view.nodes.map(({ id }) => html("span", {}, view.nodes.length > 4 ? `${id}` : `Node ${id}`)));
   $("#history").replaceChildren(sequenceDiagram(view));
-  for (const list of $$("#history, .log, .disk")) list.scrollTop = list.scrollHeight;
+  $("#history").scrollTop = $("#history").scrollHeight;
 }
 
 // Input
@@ -196,29 +217,48 @@ function listen() {
   on("#size", "change", ({ value }) => startAgain({ nodes: value }));
   on("#disks", "change", ({ value }) => startAgain({ disks: value }));
   on("#scenarios", "change", ({ value }) => (location.hash = `lesson=${value || "free"}`));
-  on("#nodes", "click", (button) => {
-    if (button.getAttribute("aria-disabled") === "true") narrate(button.title);
-    else if (button.dataset.move) make(button.dataset.move);
-  });
+  on("#lessons", "change", ({ value }) => (location.hash = `lesson=${value}`));
+  on("#fates", "change", () => drawCluster(view));
+  for (const area of ["#nodes", "#network"]) {
+    on(area, "click", (target) => {
+      const button = target.closest("[data-move]");
+      if (button?.getAttribute("aria-disabled") === "true") narrate(button.title);
+      else if (button) make(button.dataset.move);
+    });
+  }
+  for (const type of ["pointerover", "focusin"]) {
+    $("#cluster").addEventListener(type, ({ target }) => {
+      $("#says").replaceChildren(...colored(target.closest(".message")?.dataset.says ?? ""));
+    });
+  }
   addEventListener("hashchange", () => {
     pause();
     showHint(false);
+    $("#fates input").checked = true;
     open(location.hash.slice(1));
   });
   addEventListener("keydown", (event) => {
-    if (event.altKey || event.ctrlKey || event.metaKey || event.target.matches("select")) return;
+    if (event.altKey || event.ctrlKey || event.metaKey) return;
+    if (event.target.matches("#fates input") && event.key.startsWith("Arrow")) return;
+    // In a menu, ← and → would change the choice. ↑ and ↓ still do.
     const button = { arrowleft: "#undo", arrowright: "#step", p: "#play" }[event.key.toLowerCase()];
     if (button) {
       event.preventDefault();
       $(button).click();
     } else if (/^\d$/.test(event.key)) {
-      ($(`#node-${event.key} .deliver`) ?? $(`#node-${event.key} [aria-disabled=false]`))?.focus();
+      const arriving = $$(".message").find(({ dataset }) => dataset.move.split(".")[2] === event.key);
+      (arriving ?? $(`#node-${event.key} [aria-disabled=false]`))?.focus();
     }
   });
 }
 
 function listLessons() {
-  for (const name of catalog.scenarios) $("#scenarios").append(new Option(catalog.lessons[name].title, name));
+  // A narrow screen has one menu for all lessons.
+  const options = (names) => names.map((name) => new Option(catalog.lessons[name].title, name));
+  $("#lessons").append(...options(["tour", "free"]),
+    html("optgroup", { label: "Watch a scenario" }, options(catalog.scenarios)),
+    html("optgroup", { label: "Break it" }, options(Object.keys(catalog.solutions))));
+  $("#scenarios").append(...options(catalog.scenarios));
   for (const rule of Object.keys(catalog.solutions)) {
     const [title, , statement] = catalog.principles[rule];
     $("#challenges").append(html("a", { href: `#lesson=${rule}`, "data-lesson": rule }, catalog.lessons[rule].title));
@@ -237,7 +277,7 @@ try {
   catalog = JSON.parse(page.catalog());
   listLessons();
   listen();
-  $("main").hidden = $("nav").hidden = false;
+  $("main").hidden = $("nav").hidden = $("footer").hidden = false;
   open(location.hash.slice(1));
 } catch (error) {
   showError(`The playground could not start: ${error.message}. Reload to try again.`);

@@ -52,7 +52,7 @@ def test_playground_diagrams_and_search_work_offline(url):
         links.first.click()
         wait_until_started(page)
         page.get_by_role("slider").press("End")
-        expect(page.locator("#node-1 .decided")).to_contain_text("blue")
+        expect(page.locator("#node-1 .slot.learned")).to_contain_text("blue")
 
         for name in ("architecture", "protocol"):
             page.goto(f"{url}internals/{name}.html")

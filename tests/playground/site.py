@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from playwright.sync_api import Page
 
-from playground.bundle import PYODIDE, site_files
+from playground.bundle import PYODIDE, write_without_site
 from tests.browser import TIMEOUT_MS, serving
 
 needs_pyodide = pytest.mark.skipif(not PYODIDE.is_dir(), reason="run `make setup-docs` first")
@@ -17,10 +17,7 @@ needs_pyodide = pytest.mark.skipif(not PYODIDE.is_dir(), reason="run `make setup
 @contextmanager
 def serving_playground() -> Iterator[str]:
     with TemporaryDirectory() as directory:
-        for name, content in site_files().items():
-            path = Path(directory, name)
-            path.parent.mkdir(exist_ok=True)
-            path.write_bytes(content)
+        write_without_site(Path(directory))
         with serving(Path(directory)) as url:
             yield url
 

@@ -18,7 +18,7 @@ DECIDED = {
     "gap": ["no-op", "blue"],
     "duel": ["red"],
     "partition": ["blue"],
-    "reconfiguration": ["voters 1 2 3 +4", "no-op", "voters 1 2 3 4", "no-op", "voters 2 3 4", "no-op", "red"],
+    "reconfiguration": ["acceptors 1 2 3 +4", "no-op", "acceptors 1 2 3 4", "no-op", "acceptors 2 3 4", "no-op", "red"],
 }
 
 
@@ -28,20 +28,30 @@ def test_solution_breaks_agreement_and_needs_each_of_its_moves(rule):
     assert setup.off == {rule}
     run = expand(setup, " ".join(moves))
     assert run.disagreement()
+    assert "are chosen" in run.violation()
     assert Principle[rule.name] in {turn.explanation.principle for turn in run.turns}
     for index in range(len(moves)):
         assert not expand(setup, " ".join(moves[:index] + moves[index + 1 :])).disagreement()
 
 
+@pytest.mark.parametrize("rule", [Rule.ADOPT, Rule.PROMISES, Rule.SYNC])
+def test_second_chosen_value_is_the_violation_before_any_node_learns_it(rule):
+    setup, moves = CHALLENGES[rule].setup, solution(rule)
+    run = expand(setup, " ".join(moves[:-1]))
+    assert run.violation()
+    assert not run.disagreement()
+    assert not expand(setup, " ".join(moves[:-2])).violation()
+
+
 @pytest.mark.parametrize("rule", Rule)
 def test_solution_is_harmless_with_every_rule_on(rule):
     setup, moves = CHALLENGES[rule].setup, solution(rule)
-    assert not expand(replace(setup, off=frozenset()), " ".join([*moves, "..."])).disagreement()
+    assert not expand(replace(setup, off=frozenset()), " ".join([*moves, "..."])).violation()
     run = with_every_rule(setup, moves)
     assert [move for move in run.moves if not move.startswith("sync")] == moves
     assert any(run.decided.values()) == (rule is not Rule.MAJORITY), "only that solution delivers no message"
     run.play(iter(run.next_move, None))
-    assert not run.disagreement()
+    assert not run.violation()
 
 
 @pytest.mark.parametrize(
@@ -57,4 +67,5 @@ def test_scenario_ends_as_its_text_says(name):
     run = expand(lesson.setup, f"{lesson.prelude} {lesson.script}")
     assert [turn.move for turn in run.turns if turn.is_skipped] == []
     assert max(run.decided.values(), key=len) == DECIDED[name]
-    assert not run.disagreement()
+    assert list({each.slot: each.value for each in sorted(run.chosen)}.values()) == DECIDED[name]
+    assert not run.violation()

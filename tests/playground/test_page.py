@@ -1,6 +1,7 @@
 """The Python side of the page, without a browser."""
 
 import json
+import re
 import subprocess
 import sys
 from random import Random
@@ -12,6 +13,8 @@ from playground.lessons import expand
 from playground.page import Page
 from playground.rules import Rule
 from playground.run import MOVES_MAX, Setup
+from tests.docs.pages import ROOT
+from tests.playground.site import needs_pyodide
 
 
 def view(fragment: str) -> dict:
@@ -28,7 +31,7 @@ def click_at_random(seed: int, setup: Setup) -> list[str]:
         offered = {
             move: {"propose": 8, "sync": 20, "crash": 0.3, "cut": 0.2}.get(move.split(".")[0], 1) for move in actions
         }
-        for message in (message["name"] for node in nodes for message in node["inbox"]):
+        for message in (message["name"] for message in views[-1]["messages"]):
             offered |= {f"deliver.{message}": 10, f"drop.{message}": 1, f"repeat.{message}": 1}
         moves += rng.choices(list(offered), list(offered.values()))
         views.append(json.loads(page.view(link + ",".join(moves))))
@@ -46,6 +49,8 @@ def test_play_brings_all_nodes_to_one_log_after_any_clicks(seed):
     run = expand(setup, " ".join([*click_at_random(seed, setup), *repairs, "...", *proposals, "..."]))
     (log,) = {tuple(values) for values in run.decided.values()}
     assert log[-1] == "last"
+    assert not run.violation()
+    assert set(enumerate(log)) == {(each.slot, each.value) for each in run.chosen}
 
 
 @pytest.mark.parametrize("off", [*([rule] for rule in Rule), list(Rule)], ids="+".join)
@@ -55,7 +60,7 @@ def test_page_survives_any_clicks_with_rules_off(off):
 
 def test_crash_loses_only_what_is_not_synced():
     link = "disks=manual&moves=campaign.1,campaign.2,sync.2"
-    assert [record["isSynced"] for node in view(link)["nodes"] for record in node["disk"]] == [False, True]
+    assert [node["isPromiseSynced"] for node in view(link)["nodes"]] == [False, True, True]
     assert [node["promised"] for node in view(f"{link},crash.1,crash.2")["nodes"]] == ["", "1.2", ""]
 
 
@@ -72,18 +77,45 @@ def test_crash_loses_only_what_is_not_synced():
     ],
 )
 def test_fate_of_a_message(moves, promises, prepares):
-    first, second, _ = view(f"moves=campaign.1,{moves}")["nodes"]
-    assert (len(first["inbox"]), len(second["inbox"]), bool(second["promised"])) == (promises, prepares, promises > 0)
+    shown = view(f"moves=campaign.1,{moves}")
+    links = [message["name"][:3] for message in shown["messages"]]
+    assert (links.count("2.1"), links.count("1.2")) == (promises, prepares)
+    assert bool(shown["nodes"][1]["promised"]) == (promises > 0)
+
+
+def test_tallies_show_what_the_proposer_has_heard():
+    def tallies(at: int) -> list[list[int] | None]:
+        node = view(f"lesson=tour&at={at}")["nodes"][0]
+        return [node[name] and node[name]["agreed"] for name in ("promises", "accepts")]
+
+    assert [tallies(at) for at in range(4)] == [[None, None], [[1], None], [[1], None], [[1, 2], None]]
+    assert [tallies(at)[1] for at in (4, 5, 6)] == [[1], [1], [1, 2]]
+    assert view("lesson=tour&at=5")["chosen"] == [{"slot": 0, "value": "red", "by": [1, 2]}]
+
+
+def test_own_promise_counts_once_it_is_on_disk():
+    views = [view(f"disks=manual&moves=campaign.1,sync.1&at={at}") for at in (1, 2)]
+    assert [each["nodes"][0]["promises"]["agreed"] for each in views] == [[], [1]]
+
+
+def test_first_visit_is_a_guided_round_that_resumes_after_a_detour():
+    first = view("")
+    assert (first["guide"]["step"], first["next"]) == (0, "campaign.1")
+    assert view("lesson=tour&moves=campaign.1,crash.2")["guide"]["step"] is None
+    assert view("lesson=tour&moves=campaign.1,crash.2&at=1")["state"]["moves"] == first["state"]["moves"]
+    last = view("lesson=tour&at=99")
+    assert not any(turn["isSkipped"] for turn in last["turns"])
+    assert last["nodes"][2]["accepts"]["value"] == "red"
 
 
 def test_moment_of_choice_is_pointed_out_once():
     turns = view("lesson=single-value&at=99")["turns"]
-    assert [turn["move"] for turn in turns if "chosen" in turn["text"]] == ["deliver.3.2.Accept"]
+    assert [turn["move"] for turn in turns if "is chosen" in turn["text"]] == ["deliver.3.2.Accept"]
 
 
 def test_learner_is_not_said_to_count():
     turns = view("lesson=reconfiguration&at=999")["turns"]
-    texts = [turn["text"] for turn in turns if "node 4's vote in slot 2" in turn["text"]]
+    texts = [turn["text"] for turn in turns if "node 4's acceptance in slot 2" in turn["text"]]
     assert texts
     assert not [text for text in texts if "counts" in text]
 
@@ -99,7 +131,7 @@ def test_failed_assertion_stops_only_its_node():
     moves = "campaign.1,deliver.1.2.Prepare,deliver.2.1.Promise,propose.1.red,deliver.1.2.Accept,crash.1,restart.1,"
     moves += "campaign.1,deliver.1.3.Prepare,deliver.3.1.Promise,propose.1.blue,"
     moves += "campaign.2,deliver.2.1.Prepare,deliver.1.2.Promise"
-    assert [node["role"] for node in view(f"lesson=sync&moves={moves}")["nodes"]] == ["follower", "down", "follower"]
+    assert [node["role"] for node in view(f"lesson=sync&moves={moves}")["nodes"]] == ["acceptor", "down", "acceptor"]
 
 
 def test_play_stops_without_a_majority():
@@ -123,3 +155,16 @@ def test_sources_need_only_the_standard_library(tmp_path):
     (tmp_path / "sources.zip").write_bytes(zip_sources())
     code = "import sys; sys.path.append('sources.zip'); from playground.page import Page; Page().view('lesson=gap')"
     subprocess.run([sys.executable, "-I", "-S", "-c", code], cwd=tmp_path, check=True)
+
+
+@needs_pyodide
+def test_bundle_needs_only_the_standard_library_and_links_to_no_missing_page(tmp_path):
+    subprocess.run([sys.executable, "-E", "-S", "-m", "playground.bundle", tmp_path], cwd=ROOT, check=True)
+    links = re.findall(r'(?:href|src)="([^"#:]+)"', (tmp_path / "index.html").read_text())
+    assert links
+    assert all((tmp_path / link).is_file() for link in links)
+
+
+def test_make_playground_installs_no_package_and_no_hook():
+    commands = subprocess.check_output(["make", "--dry-run", "--always-make", "playground"], cwd=ROOT, text=True)
+    assert not re.search(r"venv|pip|pre-commit", commands)

@@ -38,7 +38,7 @@ FREE_PLAY: Final = Lesson(
 GUIDE: Final = {
     "campaign.1": "Three nodes must choose one value, and you are their network. Start phase 1: press Prepare on "
     "node 1.",
-    "deliver.1.2.Prepare": "Messages wait on the wires until you deliver them. Pick the Prepare that is going to node 2.",
+    "deliver.1.2.Prepare": "Messages wait on the wires until you deliver them. Pick the Prepare on its way to node 2.",
     "deliver.2.1.Promise": "As an acceptor, node 2 has promised to accept no lower ballot. Deliver its Promise.",
     "propose.1.red": "Two promises of three are a quorum, so node 3 is not needed. Start phase 2: propose red.",
     "deliver.1.2.Accept": "Node 1 has accepted red itself, but that is no quorum yet. Deliver the Accept to node 2.",

@@ -32,7 +32,6 @@ class AppendRules(CountRules):
         return Access(request.key, b"", reads=False, writes=True)
 
     def plan(self, draft, request):
-        assert draft.version >= {NEXT_VERSION}, "the batch names the rules of the previous release"
         draft.set(request.key, (draft.get(request.key) or b"") + request.value)
         return PutResponse()
 

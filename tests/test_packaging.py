@@ -49,6 +49,7 @@ def test_client_distribution_agrees_with_the_full_one() -> None:
     client = CLIENT["project"]
     assert kvclient.__version__ == PROJECT["version"]
     assert set(client["dependencies"]) < set(PROJECT["dependencies"])
+    assert client["optional-dependencies"].items() < PROJECT["optional-dependencies"].items()
     assert client["scripts"].items() < PROJECT["scripts"].items()
     assert (client["requires-python"], client["license"]) == (PROJECT["requires-python"], PROJECT["license"])
     assert CLIENT["build-system"] == FULL["build-system"]
@@ -58,6 +59,8 @@ def test_client_distribution_agrees_with_the_full_one() -> None:
 def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
     modules = set()
     for path in Path(kvclient.__file__).parent.rglob("*.py"):
+        if path.parent.name == "celery":  # an extra
+            continue
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Import):
                 modules |= {alias.name for alias in node.names}

@@ -5,6 +5,7 @@ from typing import Final
 from benchmarks.suites import (
     api,
     archive,
+    celery,
     compare,
     connections,
     embedded,
@@ -23,6 +24,7 @@ SUITES: Final = (
     connections.SUITE,
     zones.SUITE,
     embedded.SUITE,
+    celery.SUITE,
     keys.SUITE,
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,

@@ -21,7 +21,7 @@ _VALUE: Final = bytes(256)
 _TTL_S: Final = 600  # nothing expires during a run
 
 
-def _start_redis(harness: Harness, directory: Path) -> Any:
+def start_redis(harness: Harness, directory: Path) -> Any:
     """Start Redis on a Unix socket, and return a client that waits for it."""
     from redis import Redis, backoff, retry  # noqa: PLC0415 - the other suites run without it
 
@@ -48,7 +48,7 @@ def _time_calls(operation: Operation, client: object, settings: Settings) -> Jso
 def _compare(label: str, *, ours: Operation, theirs: Operation, target_ratio_max: float | None = None) -> Benchmark:
     def measure(harness: Harness) -> Json:
         directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
-        store, redis = harness.enter_context(kvstore.open(directory / "store")), _start_redis(harness, directory)
+        store, redis = harness.enter_context(kvstore.open(directory / "store")), start_redis(harness, directory)
         store.put(_KEY, _VALUE)
         redis.set(_KEY, _VALUE)
         timed = partial(_time_calls, settings=harness.settings)

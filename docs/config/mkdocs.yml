@@ -55,6 +55,7 @@ nav:
           - guides/undo.md
           - guides/locks.md
           - guides/queues.md
+          - guides/celery.md
           - guides/recipes.md
           - guides/process-models.md
           - guides/testing-applications.md

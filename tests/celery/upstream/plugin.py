@@ -1,0 +1,16 @@
+"""A pytest plugin that expects the failures which the guide explains, so that neither can change without the other."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+GUIDE = Path(__file__).parents[3] / "docs/guides/celery.md"
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    explained = set(re.findall(r"`(test_[\w:]+)`", GUIDE.read_text()))
+    for item in items:
+        class_name = item.cls.__name__ if item.cls else ""
+        if explained & {class_name, item.originalname, f"{class_name}::{item.originalname}"}:
+            item.add_marker(pytest.mark.xfail(reason=f"see {GUIDE.name}", strict=True))

@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from kvproto.command_pb2 import CommandBatch
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.errors import UnrecoverableLog
@@ -30,9 +31,11 @@ from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
 from kvstore.state.store import Store
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
 
 GARBAGE = b"this is no database" * 100
+BATCH = CommandBatch(version=LATEST_CLUSTER_VERSION).SerializeToString()
 
 
 @pytest.fixture
@@ -151,7 +154,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
 
 def test_only_copy_of_state_is_used_despite_its_mark_if_it_verifies(log: SqliteAcceptorLog) -> None:
     store_initial_members(log, cluster_size=1)
-    log.append(write(accept(slot=0, round_=1, data=b"zero"), accept(slot=1, round_=1, data=b"one")))
+    log.append(write(accept(slot=0, round_=1, data=BATCH), accept(slot=1, round_=1, data=BATCH)))
     with opened_store(log) as store:
         apply_no_ops(store, count=1)
     log.truncate(first_slot=Slot(1))
@@ -168,7 +171,7 @@ def test_only_copy_of_state_is_used_despite_its_mark_if_it_verifies(log: SqliteA
 
 def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
     store_initial_members(log, cluster_size=1)
-    log.append(write(accept(slot=0, round_=1, data=b"zero"), accept(slot=1, round_=1, data=b"one")))
+    log.append(write(accept(slot=0, round_=1, data=BATCH), accept(slot=1, round_=1, data=BATCH)))
     log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(GARBAGE)
     with pytest.raises(StateFailed, match="restore a backup"):
@@ -178,7 +181,7 @@ def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
 
 def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAcceptorLog) -> None:
     """The snapshot covers slot 1. The value accepted there was never decided, so peers must not get it as decided."""
-    log.append(write(accept(slot=1, round_=1, data=b"never decided"), accept(slot=4, round_=2, data=b"accepted later")))
+    log.append(write(accept(slot=1, round_=1, data=BATCH), accept(slot=4, round_=2, data=BATCH)))
     connection, store = open_store(log)
     apply_no_ops(store, count=3)
     mark_as_installed_snapshot(connection)  # as if these slots had come from a peer's snapshot
@@ -194,7 +197,7 @@ def test_log_is_truncated_if_it_lacks_an_applied_slot(
     log: SqliteAcceptorLog, slots: tuple[int, ...], first_slot: int
 ) -> None:
     with opened_store(log) as store:
-        log.append(write(*(accept(slot=slot, round_=1, data=b"value") for slot in slots)))
+        log.append(write(*(accept(slot=slot, round_=1, data=BATCH) for slot in slots)))
         apply_no_ops(store, count=3)
         status = recover(log, store).status()
         assert (status.first_slot, status.decided_end) == (first_slot, 3)
@@ -203,9 +206,9 @@ def test_log_is_truncated_if_it_lacks_an_applied_slot(
 def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(log: SqliteAcceptorLog) -> None:
     log.append(
         write(
-            accept(slot=0, round_=1, data=b"zero"),
-            accept(slot=1, round_=1, data=b"never decided"),
-            accept(slot=4, round_=2, data=b"accepted later"),
+            accept(slot=0, round_=1, data=BATCH),
+            accept(slot=1, round_=1, data=BATCH),
+            accept(slot=4, round_=2, data=BATCH),
         )
     )
     log.truncate(first_slot=Slot(1))

@@ -3,6 +3,7 @@
 import json
 import tarfile
 from pathlib import Path
+from subprocess import CalledProcessError
 
 import pytest
 from kvclient import Client, Compacted, PermissionDenied
@@ -31,10 +32,15 @@ HISTORY = [  # revision, key, value and author
 #   early-3.11          Python 3.11 and sqlite-utils 3.38
 #   early-3.13          Python 3.13 and sqlite-utils 4
 FIXTURES = sorted(Path(__file__).parent.glob("*.tar.xz"))
+WITH_OBSOLETE_STEPS = [path for path in FIXTURES if path.name.startswith("early-3.")]  # in their archives
 WITHOUT_JOBS = "1.0.tar.xz"  # and without `ODD_NAME`
 
 
-@pytest.fixture(params=FIXTURES, ids=lambda path: path.name.removesuffix(".tar.xz"))
+def name_of(path):
+    return path.name.removesuffix(".tar.xz")
+
+
+@pytest.fixture(params=FIXTURES, ids=name_of)
 def fixture(request):
     return request.param
 
@@ -96,6 +102,20 @@ def test_backup(fixture, files, node):
     start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
 
 
+@pytest.mark.parametrize("fixture", WITH_OBSOLETE_STEPS, ids=name_of)
+def test_archive_with_obsolete_queue_steps_is_refused_with_advice_that_works(files, node):
+    restore = ("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")
+    with pytest.raises(CalledProcessError) as refusal:
+        kv_admin(*restore)
+    assert "--to 10," in refusal.value.stderr
+    kv_admin(*restore, "--to=10")
+    start(node)
+    with Client(node.client_address, user=ODD_NAME, password=PASSWORD, timeout=WAIT_S) as client:
+        assert client.get("app/count").value == b"42"
+        assert [change.author for change in client.history("signed")] == [ODD_NAME]
+
+
+@pytest.mark.parametrize("fixture", [path for path in FIXTURES if path not in WITH_OBSOLETE_STEPS], ids=name_of)
 def test_archive(fixture, files, node):
     kv_admin("spans", files / "archive", "--verify")
     kv_admin("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")

@@ -102,7 +102,7 @@ def test_up_back_and_up_again_under_writes(nodes, upgraded, tmp_path):
         with pytest.raises(grpc.RpcError, match="does not know an operation"):
             append(members[2])
         refused = run("finalize-upgrade")
-        assert (refused.exit_code, "upgrade these nodes: 3" in refused.stderr) == (3, True)
+        assert (refused.exit_code, "upgrade these nodes: 3" in refused.output) == (3, True)
         install(upgraded, members[2])
         block_until(lambda: "once you trust" in run("member", "list").stdout)
         assert PENDING in CliRunner().invoke(admin_cli, ["doctor", endpoints]).stdout

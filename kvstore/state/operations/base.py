@@ -47,13 +47,13 @@ class NewRow(NamedTuple):
 class Extension(ABC, Generic[RequestT, ResponseT]):
     """The rules of one operation. Only `plan` may assume that its request has passed `check`."""
 
+    @abstractmethod
     def required_version(self, request: RequestT) -> int:
         """Return the cluster version that added the operation, or the newest of the fields that the request uses.
 
         Until the cluster has reached it, the request is refused before it enters the log, which the previous release
-        must still be able to apply. What the first release had needs none.
+        must still be able to apply. Return 0 for what the first release had.
         """
-        return 0
 
     @abstractmethod
     def check(self, request: RequestT) -> None:

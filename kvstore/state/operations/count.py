@@ -13,6 +13,9 @@ from kvstore.state.operations.base import Access, Extension, NewRow
 class CountRules(Extension[RangeRequest, RangeResponse]):
     """Counts the keys as they were before the transaction. Only `key` and `range_end` are used."""
 
+    def required_version(self, request: RangeRequest) -> int:
+        return 0
+
     def check(self, request: RangeRequest) -> None:
         pass
 

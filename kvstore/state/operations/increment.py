@@ -24,6 +24,9 @@ _DECIMAL_BYTES_MAX: Final = 20
 class IncrementRules(Extension[IncrementOp, IncrementResult]):
     """Adds to a counter, which keeps its lease. `check` and `access` also serve for the command."""
 
+    def required_version(self, request: IncrementOp) -> int:
+        return 0
+
     def check(self, request: IncrementOp | Increment) -> None:
         if not request.key:
             raise KeyNotProvided

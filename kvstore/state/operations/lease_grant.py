@@ -13,6 +13,9 @@ from kvstore.state.operations.base import Access, Extension, NewRow
 class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
     """Grants the lease whose id the client has chosen. Later puts of the transaction may use it."""
 
+    def required_version(self, request: LeaseGrantRequest) -> int:
+        return 0
+
     def check(self, request: LeaseGrantRequest) -> None:
         pass  # as for etcd's grant, the id and the TTL are checked when it is applied
 

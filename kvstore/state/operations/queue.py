@@ -72,6 +72,9 @@ _PURGEABLE: Final = frozenset({QueueOp.WAITING, QueueOp.DELAYED, QueueOp.FAILED}
 class QueueRules(Extension[QueueOp, QueueResult]):
     """The rules of a queue's steps. `QueueStep` executes them."""
 
+    def required_version(self, request: QueueOp) -> int:
+        return 0
+
     def check(self, request: QueueOp) -> None:
         check_queue_names([request.name, *request.preferred])
         lacks_token = request.action in _ACTIONS_WITH_TOKEN and not request.token

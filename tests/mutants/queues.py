@@ -66,6 +66,6 @@ MUTANTS: Final = (
     Mutant(
         "empties the writes that finish a job in a full store",
         Edit(_drop_txn_values, "finishes_job(branch, _new_keys(branch, index))", "False"),
-        test="tests/client/recipes/test_work_queue.py::test_backlog_that_reached_the_quota_drains",
+        test="tests/client/recipes/queues/test_work_queue.py::test_backlog_that_reached_the_quota_drains",
     ),
 )

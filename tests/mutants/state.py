@@ -53,8 +53,8 @@ _EDITS: Final = {
     "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, "or header[_LEASE] != _ZERO ", ""),
     "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
     "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
-    "exempts the writes that end a job from every bound": Edit(AlarmTable.admit, "not self.is_overdrawn or", "True or"),
-    "copies the long tail of an entry at every step": Edit(QueueStep._is_oversized, "> _BOOKKEEPING_BYTES_MAX", "< 0"),
+    "exempts the writes that end a job from every bound": Edit(AlarmTable.admit, "not self.is_overdrawn", "True"),
+    "copies the long tail of an entry at every step": Edit(QueueStep._is_oversized, "> BOOKKEEPING_BYTES_MAX", "< 0"),
 }
 
 MUTANTS = tuple(

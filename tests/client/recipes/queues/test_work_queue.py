@@ -5,7 +5,6 @@ import json
 import os
 import select
 import time
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -34,11 +33,9 @@ from kvclient.recipes.schedules import next_due_ms
 from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, _Claim
 from kvclient.types import Job, QueueStats
 
-from kvstore.api import all_methods
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state.limits import REQUEST_BYTES_MAX
-from kvstore.state.operations.queue import QueueStep
-from tests.client.servers import api_server
+from tests.client.recipes.queues.helpers import start_waiting
 from tests.waiting import WAIT_S
 
 QUOTA_BYTES = 1 << 19
@@ -46,39 +43,6 @@ one_node = pytest.mark.kv_cluster(nodes=1)
 every_call_on_a_job = pytest.mark.parametrize(
     "call", [name for name, member in vars(Job).items() if callable(member) and not name.startswith("_")]
 )
-
-
-@pytest.fixture
-def server(monkeypatch):
-    """Serve all of kvstore's methods on a fake replica, whose time stands still."""
-    monkeypatch.setattr("tests.client.servers.etcd_methods", all_methods)
-    with api_server() as server:
-        yield server
-
-
-@pytest.fixture
-def client(server):
-    with Client(server.endpoint, timeout=WAIT_S) as client:
-        yield client
-
-
-@pytest.fixture
-def steps(monkeypatch) -> Counter:
-    """Count the steps that nodes apply, by action."""
-    counts, plan = Counter(), QueueStep.plan
-
-    def counted(self):
-        counts[self._request.Action.Name(self._request.action)] += 1
-        return plan(self)
-
-    monkeypatch.setattr(QueueStep, "plan", counted)
-    return counts
-
-
-async def start_waiting(queue) -> asyncio.Future:
-    waiting = asyncio.ensure_future(queue.get())
-    await asyncio.sleep(0.05)
-    return waiting
 
 
 def test_jobs_are_taken_in_order_with_three_commands_and_leave_nothing_behind(client, steps) -> None:
@@ -113,7 +77,7 @@ def test_transactions_add_and_finish_jobs_together_with_their_writes(client) -> 
 
 @every_call_on_a_job
 @pytest.mark.parametrize("error_type", [Unavailable, UnknownOutcome, KeyboardInterrupt, TypeError])
-def test_job_runs_again_after_a_call_whose_error_the_block_caught(connect, server, monkeypatch, call, error_type):
+def test_job_runs_again_after_a_call_whose_error_the_block_caught(server, connect, monkeypatch, call, error_type):
     def refuse(*_) -> None:
         raise error_type(code=Code.UNAVAILABLE, message="", endpoint="") if issubclass(error_type, KvError) else Stop
 

@@ -24,6 +24,7 @@ from kvstore.peers.transport.codec import encode
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.link import BACKOFF_MAX_S, BACKOFF_MIN_S, backoff_s
 from kvstore.peers.transport.wire import EOF, FRAME_BYTES_MAX
+from kvstore.system.versions import OLDEST_PEER_VERSION
 from tests.net.tls.certificates import logged_reasons
 from tests.peers.transport.peers import (
     DIALER_ID,
@@ -161,7 +162,9 @@ async def test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake(vers
         dialer.send_numbered_messages(1)
         await until(lambda: dialer.rejections or dialer.events)
         assert (dialer.events, dialer.link.bytes_sent) == ([], 0)
-        assert dialer.rejections[0].startswith(f"node 1 supports {supported}, but this release needs version 10")
+        assert dialer.rejections[0].startswith(
+            f"node 1 supports {supported}, but this release needs version {OLDEST_PEER_VERSION}"
+        )
 
 
 async def _reply_with_garbage(context: Any) -> None:

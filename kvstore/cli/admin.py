@@ -49,6 +49,7 @@ from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
+from kvstore.system.output import DroppedLines, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
@@ -292,6 +293,7 @@ def archive(
     ENDPOINTS are the nodes' client addresses, by default $KV_ENDPOINTS. With authentication enabled, this needs the
     role root. `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
     """
+    click.get_current_context().with_resource(stderr_in_background())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
     if is_local(url):
@@ -305,8 +307,9 @@ def archive(
             drill_interval_s=drill_hours * 3600,
         )
         if metrics_port is not None:
-            REGISTRY.register(archiver)
-            click.get_current_context().call_on_close(partial(REGISTRY.unregister, archiver))
+            for collector in (archiver, DroppedLines()):
+                REGISTRY.register(collector)
+                click.get_current_context().call_on_close(partial(REGISTRY.unregister, collector))
             try:
                 start_http_server(metrics_port)
             except OSError as error:

@@ -18,6 +18,7 @@ from kvstore.server.settings import StartError
 from kvstore.state.errors import StateUnusable
 from kvstore.system import platform
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
+from kvstore.system.output import stderr_in_background
 
 _EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
@@ -36,12 +37,13 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
     """Run `command` as the program `name` and exit. A start-up error prints its message and exits with status 2."""
     if sys.flags.optimize:
         _exit_with_error(name, f"python -O removes the assertions that protect consistency; start {name} without it")
-    try:
-        sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
-    except click.ClickException as error:
-        _exit_with_error(name, error.format_message(), _describe_source(error))
-    except (StartError, TlsConfigError, StorageError, StateUnusable) as error:
-        _exit_with_error(name, str(error))
+    with stderr_in_background():
+        try:
+            sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
+        except click.ClickException as error:
+            _exit_with_error(name, error.format_message(), _describe_source(error))
+        except (StartError, TlsConfigError, StorageError, StateUnusable) as error:
+            _exit_with_error(name, str(error))
 
 
 def run_node(node: Coroutine[Any, Any, None]) -> None:

@@ -3,12 +3,19 @@
 import ipaddress
 import re
 import socket
+from collections.abc import Iterable
+from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Final
 
 from kvstore.net import is_wildcard, unix
+from kvstore.net.resolver import look_up
 from kvstore.net.tls import TlsConfig
 from kvstore.server.settings import ConfigError
+from kvstore.system.threads import start_in_own_thread
+
+_LOOKUP_TIMEOUT_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +52,11 @@ class Address:
     @property
     def is_loopback(self) -> bool:
         """Whether only this machine can reach the address. This resolves a host name."""
-        if self.is_unix:
-            return True
-        found = _resolve(self)
-        return bool(found) and all(ipaddress.ip_address(address).is_loopback for address in found)
+        return self.is_unix or are_loopback(_resolve(self.host))
 
     def shares_host_with(self, other: "Address") -> bool:
         """Return whether both are bound to one IP address, so that they need different ports. This resolves names."""
-        return self.host == other.host or bool(_resolve(self) & _resolve(other))
+        return bool(pairs_on_one_host([(self, other)]))
 
     def __str__(self) -> str:
         return self.host if self.is_unix else f"{self.host}:{self.port}"
@@ -61,12 +65,30 @@ class Address:
 DEFAULT_PEER = Address("127.0.0.1", 2380)
 
 
-def _resolve(address: Address) -> set[str]:
+def pairs_on_one_host(pairs: Iterable[tuple[Address, Address]]) -> list[tuple[Address, Address]]:
+    """Return the pairs whose hosts are equal, or have an IP address in common according to `resolve_promptly`."""
+    pairs = list(pairs)
+    found = resolve_promptly(address for one, other in pairs if one.host != other.host for address in (one, other))
+    return [(one, other) for one, other in pairs if one.host == other.host or found[one.host] & found[other.host]]
+
+
+def resolve_promptly(addresses: Iterable[Address]) -> dict[str, set[str]]:
+    """Return the IP addresses of each host. One whose lookup fails or hangs has none: it may be that of a lost peer."""
+    lookups = {host: start_in_own_thread(_resolve, host) for host in {address.host for address in addresses}}
+    done, _ = futures.wait(lookups.values(), timeout=_LOOKUP_TIMEOUT_S)
+    return {host: lookup.result() if lookup in done else set() for host, lookup in lookups.items()}
+
+
+def are_loopback(ip_addresses: set[str]) -> bool:
+    """Return whether only this machine can reach a host with these addresses. False if there are none."""
+    return bool(ip_addresses) and all(ipaddress.ip_address(address).is_loopback for address in ip_addresses)
+
+
+def _resolve(host: str) -> set[str]:
     try:
-        found = socket.getaddrinfo(address.host.strip("[]"), address.port, type=socket.SOCK_STREAM)
+        return set(look_up(host))
     except (OSError, ValueError):
         return set()
-    return {str(socket_address[0]) for *_, socket_address in found}
 
 
 def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:

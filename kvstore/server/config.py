@@ -1,5 +1,6 @@
 """Node configuration: parses and validates the settings from flags, environment variables and a TOML file."""
 
+import errno
 import math
 import os
 import re
@@ -84,9 +85,11 @@ def _parse_progress_interval(text: str, *, flag: str) -> float:
 def _check_audit_log(path: Path, *, flag: str) -> Path:
     try:
         if path != Path("-"):
-            os.close(open_unplanted(path, os.O_WRONLY | os.O_CREAT))
+            os.close(open_unplanted(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK))
     except OSError as error:
-        raise ConfigError(f"{flag}: cannot write {path}: {error.strerror}") from None
+        is_pipe_without_reader = error.errno == errno.ENXIO and path.is_fifo()
+        if not is_pipe_without_reader:
+            raise ConfigError(f"{flag}: cannot write {path}: {error.strerror}") from None
     return path
 
 

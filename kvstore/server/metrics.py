@@ -29,6 +29,7 @@ from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.state.store import Store
+from kvstore.system.output import DroppedLines
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import Histogram, StageTimers, doubling_buckets
@@ -121,6 +122,7 @@ class ServerMetrics(Collector):
             ("kvstore_event_loop_lag_seconds", "Delay of a periodic timer on the event loop.", self._loop_lag),
         ):
             yield HistogramMetricFamily(name, description, histogram.buckets(), histogram.sum_s)
+        yield from DroppedLines().collect()
 
 
 class NodeMetrics(Collector):

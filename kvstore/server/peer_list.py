@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
-from kvstore.server.addresses import DEFAULT_PEER, Address
+from kvstore.server.addresses import DEFAULT_PEER, Address, pairs_on_one_host
 from kvstore.server.settings import ConfigError, Remedy
 
 _STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # of nodes 1, 2 and so on, as in `kv-cluster`
@@ -82,7 +82,7 @@ def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int
         ConfigError: If there is no such port.
     """
     pairs = itertools.permutations(peers.values(), 2)
-    if any(lower.port == upper.port - 1 and lower.shares_host_with(upper) for lower, upper in pairs):
+    if pairs_on_one_host((lower, upper) for lower, upper in pairs if lower.port == upper.port - 1):
         port = next(standard_client_ports(peers.values(), node_id), 0)
     else:
         port = peers[node_id].port - 1
@@ -111,7 +111,10 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
         if node_id in listed:
             remedies.append(Remedy("If it lists all nodes", {"peers": format_peers(listed)}))
         raise ConfigError(f"--peers has no ids, and does not show which address is that of node {node_id}", *remedies)
-    others = [address for address in listed.values() if address.port != own.port or not address.shares_host_with(own)]
+    if listed.get(node_id) == own:
+        return listed
+    aliases = pairs_on_one_host((address, own) for address in listed.values() if address.port == own.port)
+    others = [address for address in listed.values() if (address, own) not in aliases]
     if len(others) == len(listed):
         return _add_this_node(_number_others(others, node_id), node_id, own)
     if node_id in listed and listed[node_id] not in others:
@@ -136,7 +139,8 @@ def _add_this_node(others: dict[NodeId, Address], node_id: NodeId, own: Address 
             _remedy_with_this_node(others, node_id),
         )
     # All nodes must arrive at the same text, even if one flag says 127.0.0.1 and the other localhost.
-    host = next((other.host for other in others.values() if other.shares_host_with(own)), own.host)
+    neighbours = pairs_on_one_host((other, own) for other in others.values())
+    host = next((other.host for other, _ in neighbours), own.host)
     return parse_peers(format_peers(others | {node_id: Address(host, own.port)}))
 
 

@@ -21,6 +21,7 @@ from kvstore.server.serving import serving_probes_only
 from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
 from kvstore.server.tls import NodeTls
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
+from kvstore.system.output import flush_logs
 from kvstore.system.owners import EMBEDDED_CONFIG, terminate_when_dismissed, terminate_without_owners
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE
@@ -120,7 +121,7 @@ def _abort_process(error: BaseException) -> NoReturn:
         logger.critical("state.db failure; exiting, acknowledged writes are safe in the log", extra={"reason": error})
     else:
         logger.critical("fatal error in the replica; exiting", exc_info=error)
-    logging.shutdown()
+    flush_logs()
     os._exit(1)
 
 
@@ -129,5 +130,5 @@ def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
         logger.critical("restarting to rebuild state.db", extra={"reason": error})
     else:
         logger.critical("restarting to reset the acceptor log", extra={"reason": error})
-    logging.shutdown()
+    flush_logs()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606  this process's own command line

@@ -14,6 +14,7 @@ A graceful stop transfers leadership, drains requests, and closes peer connectio
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
 import time
 from collections.abc import AsyncGenerator, Coroutine
@@ -31,6 +32,7 @@ from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
 from kvstore.acceptor_log.errors import DirectoryUnusable, LogRollbackDetected
 from kvstore.acceptor_log.opening import reassign_unused_log
 from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace
+from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.api import ApiError, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.root_reset import apply_root_password_reset
@@ -84,7 +86,7 @@ from kvstore.server.node import Node
 from kvstore.server.peer_list import standard_client_ports
 from kvstore.server.serving import NodeFacts, StartStep, bind_client_ports, reporting_bind_errors, serving_state
 from kvstore.server.settings import Remedy
-from kvstore.server.startup import ClusterMismatch, Startup, membership_error, refusal_to_start_empty
+from kvstore.server.startup import STRAGGLER_WAIT_S, ClusterMismatch, Startup, membership_error, refusal_to_start_empty
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ROOT
@@ -94,6 +96,7 @@ from kvstore.state.store import Store
 from kvstore.system.node_output import READY_MESSAGE
 from kvstore.system.platform import boot_id, monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
+from kvstore.system.threads import run_in_own_thread, start_in_own_thread
 from kvstore.system.timing import StageTimers
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
@@ -181,7 +184,8 @@ class Server(PeerHandler):
     async def start(self) -> None:
         """Start the node and return once it serves clients. Call `stop` even if this raises."""
         config = self._config
-        _check_listen_addresses(config)
+        await run_in_own_thread(_check_listen_addresses, config)  # which resolves names
+        local_client_port = await run_in_own_thread(config.find_local_client_port)
         if config.needs_data and not any((config.data_dir / name).exists() for name in DATA_FILES):
             raise refusal_to_start_empty(config)
         self._run_until_stop(self._tls.watch(), name="certificates")
@@ -206,12 +210,15 @@ class Server(PeerHandler):
         self._run_until_stop(metrics.sample_loop_lag(), name="event loop lag")
         self._set_start_step(StartStep("this node is starting"))  # until it has started, clients get UNAVAILABLE
         self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
-        bind_client_ports(self._frontend, config, self._tls)
+        await bind_client_ports(self._frontend, config, self._tls)
         await self._frontend.start(self._spawn)
 
         startup = Startup(config, log, store, self._tls, on_step=self._set_start_step)
         is_first_start = log.cluster_info is None
-        await startup.join_if_needed()
+        if log.cluster_info is None:
+            await startup.join_if_needed()
+        else:
+            await self._check_cluster(startup, log.cluster_info)
         cluster = log.cluster_info
         if config.needs_data and cluster is None and not store.applied_end:  # only the files of an unfinished join
             raise refusal_to_start_empty(config)
@@ -226,7 +233,7 @@ class Server(PeerHandler):
             peers_flag="--initial-cluster" if config.name else "--peers",  # only `kvstore-etcd` names its node
         )
         self._log, self._bootstrap, self._divergence = log, bootstrap, Divergence(log.acceptor_id)
-        transport = self._create_transport(log, store, bootstrap)
+        transport = self._create_transport(log, store, bootstrap, local_client_port)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
         with reporting_bind_errors(config.listen_peer_flag):
             await transport.listen()
@@ -349,6 +356,19 @@ class Server(PeerHandler):
 
     # Start-up and background tasks
 
+    async def _check_cluster(self, startup: Startup, cluster: ClusterInfo) -> None:
+        """Start comparing the flags with the cluster, and leave that to the background if some node is slow to answer.
+
+        A sole member waits, because it may be an old copy that would found a second cluster.
+        """
+        check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
+        self._cleanup.push_async_callback(_cancel_task, check)
+        await asyncio.wait([check], timeout=STRAGGLER_WAIT_S if len(cluster.configuration.members) > 1 else None)
+        if check.done():
+            check.result()
+        else:
+            check.add_done_callback(self._on_task_done)
+
     def _start_maintenance(self, node: Node, log: SqliteAcceptorLog) -> None:
         config = self._config
         # Bring this node's name, URLs and peer address up to date in the replicated member list.
@@ -414,7 +434,9 @@ class Server(PeerHandler):
     def _report_room_for_snapshot(self, problem: str | None) -> None:
         self._started_node().set_impairment(Impairment.NO_ROOM_FOR_SNAPSHOT, problem)
 
-    def _create_transport(self, log: SqliteAcceptorLog, store: Store, bootstrap: ClusterBootstrap) -> PeerTransport:
+    def _create_transport(
+        self, log: SqliteAcceptorLog, store: Store, bootstrap: ClusterBootstrap, local_client_port: int
+    ) -> PeerTransport:
         addresses = {node_id: str(address) for node_id, address in self._config.peer_addresses.items()}
         tls = self._config.peer_tls
         certificate_checker = PeerCertificateChecker(
@@ -442,7 +464,7 @@ class Server(PeerHandler):
             rng=self._rng,
             message_filter=self._message_filter,
             spawn=self._spawn,
-            local_client_port=self._config.find_local_client_port(),
+            local_client_port=local_client_port,
             scheduler=self._scheduler,
         )
 
@@ -643,10 +665,9 @@ class Server(PeerHandler):
         self._update_serving()
         if self._started_node().replica.status().leader is not None:
             self.has_been_member = True
-            try:
-                notify_systemd_ready()  # only now, as in etcd, so that `systemctl restart` waits for a quorum
-            except OSError as error:
-                logger.warning("cannot report readiness to systemd", extra={"reason": error})
+            # Only now, as in etcd, so that `systemctl restart` waits for a quorum.
+            if address := os.environ.pop("NOTIFY_SOCKET", None):
+                start_in_own_thread(_notify_systemd, address)
 
     def _on_membership_change(self, node: Node) -> None:
         configuration, acceptor_id = node.configuration(), node.replica.status().acceptor_id
@@ -702,6 +723,13 @@ class Server(PeerHandler):
         stats = log.stats()
         log.close()
         logger.info("stopped", extra={"commits": stats.commits, "log_records": stats.records})
+
+
+def _notify_systemd(address: str) -> None:
+    try:
+        notify_systemd_ready(address)
+    except OSError as error:
+        logger.warning("cannot report readiness to systemd", extra={"reason": error})
 
 
 def _check_listen_addresses(config: ServerConfig) -> None:

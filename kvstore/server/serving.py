@@ -11,6 +11,7 @@ from typing import NamedTuple
 from prometheus_client import CollectorRegistry
 
 from kvstore.api.frontend import Frontend, ServingState
+from kvstore.net.resolver import resolve_listener
 from kvstore.replica.health import HealthStatus
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.tls import NodeTls
@@ -58,14 +59,14 @@ def serving_state(facts: NodeFacts) -> ServingState:
     return state._replace(refuses_grpc=facts.health.turns_clients_away)
 
 
-def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeTls) -> None:
+async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeTls) -> None:
     """Bind the ports for clients and for metrics, or raise `ConfigError`."""
     with reporting_bind_errors("--listen-client"):
         for address in config.client_listeners:
-            frontend.listen(str(address), tls=tls.credentials_for(address))
+            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address))
     with reporting_bind_errors("--listen-metrics-urls"):
         for address in config.listen_metrics:
-            frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)
+            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address), probes_only=True)
 
 
 @contextlib.asynccontextmanager
@@ -84,7 +85,7 @@ async def serving_probes_only(
 
     set_reason(reason)
     try:
-        bind_client_ports(frontend, config, tls)
+        await bind_client_ports(frontend, config, tls)
         await frontend.start()
         yield set_reason
     finally:

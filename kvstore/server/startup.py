@@ -13,11 +13,10 @@ import itertools
 import logging
 import math
 import os
-import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from random import Random
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
@@ -47,20 +46,26 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
+from kvstore.server.addresses import are_loopback, resolve_promptly
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.serving import StartStep
 from kvstore.server.settings import Remedy, StartError
 from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.store import Store
+from kvstore.system.threads import run_in_own_thread
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 # A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0
+STRAGGLER_WAIT_S: Final = 1.0
+"""How long a start waits for nodes that it can do without. They may be lost, and so may their names."""
 
 QUORUM_ADVICE: Final = (
     "A replacement needs a quorum of the old members. If a majority has lost its data, stop all nodes, run "
@@ -134,10 +139,8 @@ class Startup:
         self._reported_at = -math.inf
 
     async def join_if_needed(self) -> None:
-        """Register with a running cluster, unless the node is a member already or is to bootstrap a new cluster."""
-        if (cluster := self._log.cluster_info) is not None:
-            await self._check_cluster(cluster)
-        elif not self._config.may_bootstrap or must_rejoin(self._log):
+        """Register with a running cluster, unless the node is to bootstrap a new one. It must not be a member yet."""
+        if not self._config.may_bootstrap or must_rejoin(self._log):
             try:
                 await self._join()
             except JoinFailed as error:
@@ -147,7 +150,7 @@ class Startup:
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
         config = self._config
-        advice = await asyncio.to_thread(describe_peer_listener, config)
+        advice = await run_in_own_thread(describe_peer_listener, config)
         is_kv_server = not (config.name or config.embedded_socket)
 
         def report(reason: str) -> None:
@@ -208,7 +211,7 @@ class Startup:
         assert self._log.cluster_info is not None, "the node has no cluster yet"
         return self._log.cluster_info
 
-    async def _check_cluster(self, cluster: ClusterInfo) -> None:
+    async def check_cluster(self, cluster: ClusterInfo) -> None:
         """Check that a restarting node is still a member, and that its flags do not point to another cluster."""
         if (reason := reason_node_must_exit(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
@@ -217,7 +220,7 @@ class Startup:
         found = [f"{response.header.cluster_id:016x}" for response in responses]
         known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
         unknown = [address for address in self._other_peers() if address not in known]
-        replies = await _describe_cluster(self._connector, unknown)
+        replies = (await _describe_cluster(self._connector, unknown)).values()
         found += [reply.cluster_id.hex() for reply in replies]
         if found and cluster.cluster_id.hex() not in found:
             raise ClusterMismatch(
@@ -326,6 +329,8 @@ class Startup:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
         if not responses and not self._other_peers():
             return await self._find_peer_ports(self._config.join)
+        if not responses and len(peers := self._other_peers()) > 1:
+            return list(dict.fromkeys([*await _describe_cluster(self._connector, peers), *peers]))
         # Members that have just answered come first. Of the rest, those without a name are left out, because they have
         # never started or are still joining.
         answered = [m for response in responses for m in response.members if response.header.member_id == m.ID]
@@ -336,10 +341,10 @@ class Startup:
     async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
         """Return those of the `--join` endpoints that are peer addresses of members, which serve just as well."""
         connector = Connector(self._connector.tls)  # its errors would only confuse those who gave client ports
-        replies = await asyncio.gather(*(_describe_cluster(connector, [str(endpoint)]) for endpoint in endpoints))
-        if len(clusters := {reply.cluster_id.hex() for found in replies for reply in found}) > 1:
+        replies = await _describe_cluster(connector, list(map(str, endpoints)))
+        if len(clusters := {reply.cluster_id.hex() for reply in replies.values()}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
-        return [str(endpoint) for endpoint, found in zip(endpoints, replies, strict=True) if found]
+        return list(replies)
 
     def _report_unusable_endpoints(self) -> None:
         """Explain why no `--join` endpoint has listed the members. Raise `ClusterMismatch` if waiting cannot help."""
@@ -377,7 +382,7 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
         ClusterMismatch: If none of `peers` answers, or the cluster has no such member.
         ReplacementNeeded: If the member has started before.
     """
-    replies = await _describe_cluster(connector, [str(peer) for peer in peers])
+    replies = (await _describe_cluster(connector, [str(peer) for peer in peers])).values()
     if not replies:
         tried = ",".join(map(str, peers)) + _describe_access_errors(connector.access_errors)
         raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
@@ -395,12 +400,11 @@ def describe_peer_listener(config: ServerConfig) -> str:
     """Say which address the peer port is bound to, with a remedy if other hosts cannot reach it. Resolves names."""
     if (listener := config.listen_peer) is None:
         return ""
-    try:
-        bound = socket.gethostbyname(listener.host)
-    except OSError:  # IPv6 only
-        bound = listener.host
+    found = resolve_promptly([*config.peer_listeners, *config.peers.values()])
+    bound = min((address for address in found[listener.host] if ":" not in address), default=listener.host)
     text = f"; this node listens for peers on {bound}:{listener.port}"
-    if all(own.is_loopback for own in config.peer_listeners) and not all(p.is_loopback for p in config.peers.values()):
+    is_local = all(are_loopback(found[own.host]) for own in config.peer_listeners)
+    if is_local and not all(are_loopback(found[peer.host]) for peer in config.peers.values()):
         text += (
             f", which other hosts cannot reach: map {listener.host} to this host's network address in /etc/hosts, "
             f"or pass --listen-peer 0.0.0.0:{listener.port}"
@@ -413,16 +417,36 @@ def _describe_access_errors(access_errors: dict[str, str]) -> str:
     return "".join(f"; {address}: {refusal}" for address, refusal in sorted(access_errors.items()))
 
 
-async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> list[pb.JoinReply]:
+async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> dict[str, pb.JoinReply]:
     """Return the cluster id and membership from each peer that answers. An empty `JoinRequest` adds no member."""
-    calls = (connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply) for peer in peers)
-    return [reply for reply in await asyncio.gather(*calls) if reply is not None and reply.HasField("configuration")]
+
+    async def describe(peer: str) -> pb.JoinReply | None:
+        reply = await connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply)
+        return reply if reply is not None and reply.HasField("configuration") else None
+
+    return await _ask_all(peers, describe)
 
 
 async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> list[MemberListResponse]:
     """Return the member lists of those client endpoints that answer."""
-    request = MemberListRequest()
-    calls = (
-        connector.call_unary(str(endpoint), _MEMBER_LIST_METHOD, request, MemberListResponse) for endpoint in endpoints
-    )
-    return [response for response in await asyncio.gather(*calls) if response is not None]
+
+    async def list_members(endpoint: str) -> MemberListResponse | None:
+        return await connector.call_unary(endpoint, _MEMBER_LIST_METHOD, MemberListRequest(), MemberListResponse)
+
+    return list((await _ask_all(map(str, endpoints), list_members)).values())
+
+
+async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:
+    """Return the answers by address. Once one has arrived, the others have `STRAGGLER_WAIT_S`."""
+    tasks = {address: asyncio.create_task(ask(address)) for address in dict.fromkeys(addresses)}
+    try:
+        for next_answer in asyncio.as_completed(tasks.values()):
+            if await next_answer is not None:
+                await asyncio.wait(tasks.values(), timeout=STRAGGLER_WAIT_S)
+                break
+        answers = {address: task.result() for address, task in tasks.items() if task.done()}
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
+    return {address: answer for address, answer in answers.items() if answer is not None}

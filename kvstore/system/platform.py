@@ -85,18 +85,15 @@ def boot_id() -> int:
     return 0
 
 
-def notify_systemd_ready() -> None:
-    """Report that start-up has finished, if systemd runs this process with `Type=notify`. See sd_notify(3).
+def notify_systemd_ready(address: str) -> None:
+    """Report to the socket in `$NOTIFY_SOCKET` that start-up has finished, blocking while it is full. See sd_notify(3).
 
     Raises:
-        OSError: If systemd's socket does not take the message within a second.
+        OSError: If nothing listens there.
     """
-    if address := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.settimeout(1)
-            # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
-            sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
-        del os.environ["NOTIFY_SOCKET"]  # later calls do nothing
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
+        sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
 
 
 def peer_user_id(sock: socket.socket) -> int:

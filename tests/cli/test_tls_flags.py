@@ -16,6 +16,7 @@ from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
 from kvstore.server.config import Address
+from kvstore.server.logs import configure_logging
 from kvstore.server.tls import NodeTls
 from tests.net.tls.certificates import node_tls_config
 
@@ -61,7 +62,9 @@ def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(config_or_exit_s
     chain = ensure_certificates(Path("certs"), nodes=[1]).node(1).cert
     expiring = Authority.create(Path("other"), days=0.005).directory.ca.cert.read_bytes()
     chain.write_bytes(chain.read_bytes() + expiring)
-    expiry_metric, *_ = start_tls(config_or_exit_status(server.main, "--certs-dir=certs")).collect()
+    config = config_or_exit_status(server.main, "--certs-dir=certs")
+    configure_logging(level="info", log_format="text", node_id=1)  # the command's own log has ended with it
+    expiry_metric, *_ = start_tls(config).collect()
     assert (
         min(sample.value for sample in expiry_metric.samples) == parse_certificates(expiring)[0].not_after.timestamp()
     )

@@ -139,6 +139,7 @@ async def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) 
 @pytest.mark.kv_cluster(nodes=1, secure=True)
 async def test_join_is_audited(virtual_cluster):
     await virtual_cluster.add(learner=True)
+    await virtual_cluster.terminate(1)
     *_, record = read_audit_log(virtual_cluster.node_dir(1) / "audit.log")
     assert record.items() >= {"event": "admin", "method": "Join", "outcome": "ok", "node": "2"}.items()
     assert record["certificate"] == "kvstore node 2"

@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
@@ -13,6 +12,7 @@ import pytest
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
+from kvstore.net.resolver import Resolver
 from kvstore.server.config import ServerConfig
 from kvstore.server.startup import ClusterExists, ClusterMismatch
 from tests.server.helpers import node_config, running_server
@@ -84,8 +84,8 @@ async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.M
     loop = asyncio.get_running_loop()
     connect = loop.create_connection
 
-    async def resolve(host: str, port: int, **_options) -> list[tuple]:
-        return [(socket.AF_INET6, 0, 0, "", ("::1", port)), (socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port))]
+    async def resolve(_resolver: Resolver, host: str) -> list[str]:
+        return ["::1", host]
 
     async def connect_from_afar(make_protocol, *address, **options):
         if options or isinstance(make_protocol(), asyncio.StreamReaderProtocol):  # the client, or a proxy
@@ -98,7 +98,7 @@ async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.M
         return await connect(make_protocol, *proxy.split(":"))
 
     async with AsyncExitStack() as proxies, VirtualCluster(tmp_path, nodes=1, secure=True) as cluster:
-        monkeypatch.setattr(loop, "getaddrinfo", resolve)
+        monkeypatch.setattr(Resolver, "resolve", resolve)
         monkeypatch.setattr(loop, "create_connection", connect_from_afar)
         client = cluster.client(await cluster.add(learner=True))
         await client.put("key", "value")

@@ -5,19 +5,23 @@ no limit. Every other kind of event has a budget of bytes per user, and one for 
 in, so that nobody can suppress a user's records or quickly rotate the old ones away.
 """
 
+import itertools
 import json
 import logging
 import math
+import os
+import stat
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from io import TextIOWrapper
-from logging.handlers import RotatingFileHandler
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
 from google.protobuf.message import Message
 
+from kvstore.system.output import BackgroundWriter, write_all
 from kvstore.system.safe_paths import open_unplanted
 
 Event = Literal["login", "login_failed", "denied", "admin"]
@@ -26,6 +30,7 @@ Event = Literal["login", "login_failed", "denied", "admin"]
 _BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "denied": (64 << 10, 50)}
 _FILE_BYTES_MAX: Final = 16 << 20
 _OLD_FILES_MAX: Final = 4
+_STDERR_FD: Final = 2
 _TEXT_LENGTH_MAX: Final = 256
 _LIST_ITEMS_MAX: Final = 4
 _FIELDS: Final = frozenset(
@@ -43,16 +48,44 @@ class _Budget:
     suppressed: int = 0
 
 
-class _FileHandler(RotatingFileHandler):
-    def _open(self) -> TextIOWrapper:
-        return open(self.baseFilename, "a", encoding="ascii", opener=open_unplanted)
+class _RotatingFile:
+    """Used only by the writer's thread. `logging`'s handlers will not do: the process waits for them at exit."""
 
-    def handleError(self, _record: logging.LogRecord) -> None:  # noqa: N802 - overrides
-        logger.error("cannot write the audit log", extra={"path": self.baseFilename}, exc_info=True)
+    def __init__(self, path: Path) -> None:
+        self._path = path.absolute()
+        self._fd: int | None = None
+
+    def write(self, line: bytes) -> None:
+        try:
+            status = os.fstat(self._open())
+            if stat.S_ISREG(status.st_mode) and status.st_size + len(line) > _FILE_BYTES_MAX:
+                self._rotate()
+            write_all(self._open(), line)
+        except OSError as error:
+            logger.error("cannot write the audit log", extra={"path": self._path, "reason": error})
+            raise
+
+    def close(self) -> None:
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            with suppress(OSError):
+                os.close(fd)
+
+    def _open(self) -> int:
+        if self._fd is None:
+            self._fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        return self._fd
+
+    def _rotate(self) -> None:
+        self.close()
+        names = [str(self._path), *(f"{self._path}.{number}" for number in range(1, _OLD_FILES_MAX + 1))]
+        for older, newer in itertools.pairwise(reversed(names)):
+            with suppress(FileNotFoundError):
+                os.replace(newer, older)
 
 
 class AuditLog:
-    """Writes audit records. A failed write is reported in the server's log and does not fail the request.
+    """Writes audit records in the background. No request waits for its record, or fails if that is lost.
 
     Args:
         path: The file, which is created with the first record and rotated by size. `-` is standard error, and None
@@ -60,11 +93,12 @@ class AuditLog:
     """
 
     def __init__(self, path: Path | None = None) -> None:
-        self._handler: logging.Handler = logging.NullHandler()
+        self._writer: BackgroundWriter | None = None
         if path == Path("-"):
-            self._handler = logging.StreamHandler()
+            self._writer = BackgroundWriter("audit", partial(write_all, _STDERR_FD))
         elif path is not None:
-            self._handler = _FileHandler(path, maxBytes=_FILE_BYTES_MAX, backupCount=_OLD_FILES_MAX, delay=True)
+            file = _RotatingFile(path)
+            self._writer = BackgroundWriter("audit", file.write, on_close=file.close)
         self._budgets: dict[tuple[Event, str], _Budget] = {}  # by event and user
 
     def record(self, event: Event, request: Message | None = None, **fields: str) -> None:
@@ -81,7 +115,8 @@ class AuditLog:
             line["suppressed"], budget.suppressed = budget.suppressed, 0
         text = json.dumps(line)
         budget.bytes -= len(text)
-        self._handler.handle(logging.makeLogRecord({"msg": text}))
+        if self._writer is not None:
+            self._writer.write(f"{text}\n".encode())
 
     def _refilled_budget(self, event: Event, user: str) -> _Budget:
         if event == "admin":
@@ -94,11 +129,9 @@ class AuditLog:
         return budget
 
     def close(self) -> None:
-        """Close the file."""
-        try:
-            self._handler.close()
-        except OSError as error:
-            logger.error("cannot write the audit log", extra={"reason": error})
+        """Write the waiting records, unless that takes more than a moment, and close the file."""
+        if self._writer is not None:
+            self._writer.close()
 
 
 def _describe(value: Any) -> object:

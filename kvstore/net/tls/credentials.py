@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from kvstore.net.tls.certificate import Certificate, CertificateCheck, Serial, parse_certificates, parse_revoked
 from kvstore.net.tls.config import TlsConfig, TlsConfigError
+from kvstore.system.threads import run_in_own_thread
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +116,7 @@ class TlsCredentials:
         revoked, failure = self._revoked, None
         for load in (self._load_revocations, self._reload_certificates):  # one may fail without the other
             try:
-                await asyncio.to_thread(load)
+                await run_in_own_thread(load)  # the files may be on a mount that hangs
             except TlsConfigError as error:
                 failure = str(error)
         if failure not in (None, self.reload_error):

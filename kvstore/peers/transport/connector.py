@@ -24,6 +24,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net.http2.client import goaway_text
 from kvstore.net.listener import wait_readable
+from kvstore.net.resolver import Resolver
 from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
 from kvstore.peers.transport.wire import GRPC_OPTIONS, HELLO_METHOD, IDLE_TIMEOUT_S
 
@@ -52,6 +53,7 @@ class Connector:
     is_for_peer_port: bool = True
     access_errors: dict[str, str] = field(default_factory=dict)
     connection_errors: dict[str, str] = field(default_factory=dict)
+    resolver: Resolver = field(default_factory=Resolver)
 
     @property
     def scheme(self) -> str:
@@ -77,17 +79,19 @@ class Connector:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         secured = None if (tls := self._dialing_tls) is None else TlsTransport(tls)
+        found = None
         try:
             with contextlib.ExitStack() as cleanup:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
-                    transport = await _dial(host, int(port), secured or protocol)
+                    found = await self.resolver.resolve(host)
+                    transport = await _dial(found, int(port), secured or protocol)
                     cleanup.callback(transport.abort)
                     if secured is not None:
                         await secured.handshake(lambda certificate: self._check(certificate, address), server_name=host)
                         secured.start(protocol)
                 cleanup.pop_all()
         except TimeoutError:
-            raise ConnectionError("connecting timed out") from None
+            raise ConnectionError("connecting timed out" if found else f"looking up {host} timed out") from None
         except ConnectionRefusedError:
             raise ConnectionRefusedError("connection refused") from None
         except ConnectionError:
@@ -177,12 +181,10 @@ class Connector:
         return certificate.node_mismatch_reason(node_id=None, addresses=[address])
 
 
-async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
-    """Try the host's addresses in turn, each with an equal part of the time, in case one drops packets."""
+async def _dial(found: list[str], port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
+    """Try a host's IP addresses in turn, each with an equal part of the time, in case one drops packets."""
     loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    # IPv4 comes first, because that is what a node binds if its name has addresses of both families.
-    *others, last = (str(info[4][0]) for info in sorted(found, key=lambda info: info[0] != socket.AF_INET))
+    *others, last = found
 
     async def dial(address: str) -> asyncio.Transport:
         async with asyncio.timeout(max(_DIAL_TIMEOUT_S / len(found), 1)):

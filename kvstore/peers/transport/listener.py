@@ -26,6 +26,7 @@ from kvproto.status import Code
 from kvstore.callers import Scheduler
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import CallRejected
+from kvstore.net.resolver import resolve_listener
 from kvstore.net.tls import Certificate, TlsCredentials
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.peers.transport import wire
@@ -131,7 +132,8 @@ class PeerListener:
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
         """Listen on all addresses and return the first port. Raises `OSError` if one is unavailable."""
         try:
-            ports = [self._listener.listen(address, tls=self._tls) for address in self._addresses]
+            resolved = [await resolve_listener(address) for address in self._addresses]
+            ports = [self._listener.listen(address, tls=self._tls) for address in resolved]
         except OSError as error:
             raise OSError(f"cannot listen for peers on {','.join(self._addresses)}: {error}") from error
         self._listener.start(spawn)

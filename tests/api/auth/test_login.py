@@ -7,6 +7,7 @@ message. The method "Stream" is the streaming RPC over which kvclient, this proj
 
 import asyncio
 import time
+from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -162,7 +163,8 @@ def test_flood_writes_little_and_suppresses_no_other_records(tmp_path, monkeypat
 
 
 def test_unwritable_audit_log_is_reported(tmp_path, caplog):
-    audit.AuditLog(tmp_path / "missing" / "audit").record("admin")
+    with closing(audit.AuditLog(tmp_path / "missing" / "audit")) as log:
+        log.record("admin")
     assert "cannot write the audit log" in caplog.text
 
 

@@ -71,6 +71,8 @@ class TcpProxy:
     def __init__(self, target: str, *, bytes_per_s: float = inf, delay_s: float = 0.0) -> None:
         self.connections: list[ProxiedConnection] = []
         self.new_connections_to_black_hole = 0
+        self.read_bytes = _READ_BYTES  # larger reads are cheaper, and make the flow less even
+        self.forwarded_bytes = 0  # in both directions
         self._target = target
         self._bytes_per_s = bytes_per_s
         self._delay_s = delay_s  # each way
@@ -117,8 +119,9 @@ class TcpProxy:
         flowing: asyncio.Event,
     ) -> None:
         with contextlib.suppress(OSError):
-            while data := await reader.read(_READ_BYTES):
+            while data := await reader.read(self.read_bytes):
                 await flowing.wait()
+                self.forwarded_bytes += len(data)
                 if writer is connection.listener and len(connection.first_bytes) < _READ_BYTES:
                     connection.first_bytes += data
                 if self._delay_s:

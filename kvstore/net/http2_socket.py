@@ -1,12 +1,13 @@
 """Connects the server side of an HTTP/2 connection to an asyncio socket.
 
-`flush_soon` combines the output of an event loop iteration into a single write. While the socket's write buffer is
-full, reading and response streams are paused, so a slow client cannot make responses pile up in memory. A large
-response is written over several iterations, as fast as the socket takes it.
+`flush_soon` combines the output of an event loop iteration into a single write. Responses enter the socket piece by
+piece, as fast as it takes them, so that on a slow link a small response never has much ahead of it. Requests are still
+read meanwhile. Only a client that lets small responses pile up as well is no longer read.
 """
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar, cast
 
@@ -16,9 +17,12 @@ from kvstore.callers import UNMETERED
 from kvstore.net.http2 import Calls, Event, ServerConnection
 from kvstore.net.http2.stream import ResponseData
 from kvstore.net.scheduled import scheduled_transport
+from kvstore.system.platform import limit_unsent_bytes
 
 _ANONYMOUS_EVENTS_MAX: Final = 32  # in one slice; each may start a task, and the pool has room for few
 _UNCOUNTED_BYTES: Final = 4 << 10  # the fixed charge for a connection covers this much, such as one small call
+_PIECE_BYTES: Final = 128 << 10  # about this much waits in the socket's write buffer, and as much again in the kernel
+_PIECES_PER_FLUSH: Final = 8
 _LINGER_S: Final = 1.0
 """Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
 
@@ -32,10 +36,6 @@ class StreamWriter:
         self._flush_soon = flush_soon
         self._writable = True
         self._drain_waiter: asyncio.Future[None] | None = None
-
-    def pause(self) -> None:
-        """Make `send` block until `resume` is called."""
-        self._writable = False
 
     def resume(self) -> None:
         """Unblock `send`."""
@@ -73,13 +73,13 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._streams: dict[int, StreamT] = {}
         self._is_write_buffer_full = False
         self._flush_scheduled = False
-        self._has_backlog = False  # the last flush left unsent output in `_connection`
         self._lingering = False  # the last output is written, and the client has `_LINGER_S` to disconnect
         self.call_bytes = 0  # the memory of the calls that a subclass is serving
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
     def close(self) -> None:
         """Send GOAWAY and cancel the open calls. Output that is already written is still delivered."""
+        self._connection.set_room(sys.maxsize)
         self._connection.close()
         self.flush()
 
@@ -109,6 +109,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._scheduled = scheduled_transport(transport)
         self.account = self._scheduled.account
         self._counted_bytes = 0
+        if (sock := transport.get_extra_info("socket")) is not None:
+            limit_unsent_bytes(sock, _PIECE_BYTES)
         self.flush()
 
     def _receive(self, data: bytes) -> list[Event]:
@@ -137,31 +139,25 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
                 account.hold(change)
 
     def pause_writing(self) -> None:
-        """Pause reading and all response streams, because the write buffer is full."""
-        if not self._transport.is_closing():
-            self._transport.pause_reading()
-        for stream in self._streams.values():
-            stream.pause()
+        """Hold back responses, because the write buffer is full."""
         self._is_write_buffer_full = True
+        self._connection.set_room(0)
         self.count_buffers()
 
     def resume_writing(self) -> None:
-        """Resume reading and all response streams."""
+        """Continue with responses and with reading."""
         if not self._transport.is_closing():
             self._transport.resume_reading()
         self._is_write_buffer_full = False
-        self._continue_output()
-        self.count_buffers()
+        self.count_buffers()  # which notes the progress
+        self._make_room()
+        self.flush_soon()
 
-    def _continue_output(self) -> None:
-        """Write more of the backlog, and keep the response streams paused until it is gone."""
-        for stream in self._streams.values():
-            if self._has_backlog or self._is_write_buffer_full:
-                stream.pause()
-            else:
+    def _make_room(self) -> None:
+        """Let the next piece of the queued responses into the output."""
+        for stream_id in self._connection.set_room(_PIECE_BYTES):
+            if (stream := self._streams.get(stream_id)) is not None:
                 stream.resume()
-        if self._has_backlog and not self._is_write_buffer_full:
-            self.flush_soon()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the open calls and report that the socket is closed."""
@@ -189,20 +185,22 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     def flush(self) -> None:
         """Write the output to the socket now."""
         self._flush_scheduled = False
-        is_open = not self._connection.closed
-        if self._has_backlog and (self._transport.is_closing() or (self._is_write_buffer_full and is_open)):
-            for stream in self._streams.values():
-                stream.pause()
-            self.count_buffers()
-            return
-        # Large output is written one piece per flush, but a closed connection writes all that remains.
-        output = self._connection.take_output(limit_size=is_open)
-        if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
-            self._on_sent(len(output))
-            self._transport.write(output)
-        if self._has_backlog or self._connection.has_output:
-            self._has_backlog = self._connection.has_output
-            self._continue_output()
+        for _ in range(_PIECES_PER_FLUSH):
+            output = self._connection.take_output()
+            if self._transport.is_closing():  # uvloop raises on writes to a closed transport
+                break
+            if output:
+                self._on_sent(len(output))
+                self._transport.write(output)
+            if self._is_write_buffer_full:
+                if self._transport.get_write_buffer_size() > 2 * _PIECE_BYTES:
+                    self._transport.pause_reading()
+                break
+            self._make_room()
+            if not self._connection.has_output:
+                break
+        else:
+            self.flush_soon()
         if self._connection.closed and not self._lingering and not self._transport.is_closing():
             # Half-close: closing a socket with unread input sends a TCP reset, which can discard output in flight.
             self._lingering = True

@@ -201,9 +201,14 @@ class Startup:
         def report(reason: str | None) -> None:
             self._on_step(StartStep(reason or "this node is fetching a snapshot", is_blocked=reason is not None))
 
+        def sources() -> list[AcceptorId]:
+            return sorted(transport.peers, key=lambda peer: transport.address_of(peer) not in answering)
+
         transport.set_members(self._cluster.configuration)
+        addresses = list(map(transport.address_of, transport.peers))
+        answering = await _describe_cluster(self._connector, addresses) if len(addresses) > 1 else {}
         await SnapshotFetcher(self._store, files, fetch=fetch, report=report).install_first(
-            min_applied_end=min_applied_end, peers=lambda: transport.peers, refresh_peers=refresh_peers
+            min_applied_end=min_applied_end, peers=sources, refresh_peers=refresh_peers
         )
 
     @property

@@ -113,6 +113,12 @@ def raise_open_file_limit() -> int:
     return soft
 
 
+def limit_unsent_bytes(sock: socket.socket, size_bytes: int) -> None:
+    """Keep the kernel from queueing megabytes for a slow link. This does not limit the data in flight."""
+    with suppress(OSError):  # a Unix socket, or a connection that has already been reset
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size_bytes)
+
+
 def set_tcp_timeout(sock: socket.socket, timeout_s: int) -> None:
     """Make the kernel drop a connection whose other end is unreachable, or stops reading, for `timeout_s` seconds."""
     idle = getattr(socket, "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE")

@@ -10,6 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 from kvclient import AsyncClient, Client, Compare, Delete, KvError, Put
+from kvclient.cli.diagnosis import is_listening
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import free_base_port
@@ -18,7 +19,7 @@ from kvstore.state.store import Store
 from tests.metrics import scrape
 from tests.server.helpers import node_config
 from tests.virtual.threaded import InProcessCluster
-from tests.waiting import WAIT_S, block_until, start_task
+from tests.waiting import WAIT_S, block_until, start_task, until
 
 # The client sends either etcd's unary RPCs, or all its requests over one stream (the session stream).
 each_protocol = pytest.mark.parametrize("pipelined", [True, False], ids=["session stream", "unary"])
@@ -32,6 +33,7 @@ async def run_node(directory, *, members=1, **settings):
     server = Server(config)
     start = await start_task(server.start())
     try:
+        await until(lambda: is_listening(str(config.listen_client)))
         if members == 1:
             await start
             async with AsyncClient([str(config.listen_client)], timeout=WAIT_S) as client:

@@ -3,6 +3,7 @@
 import logging
 import os
 import ssl
+from pathlib import Path
 from typing import Final, NoReturn, TypeAlias
 
 logger = logging.getLogger(__name__)
@@ -55,27 +56,35 @@ class Credentials:
         self.ca_cert, self.cert, self.key = (os.path.abspath(path) if path else None for path in (ca_cert, cert, key))
         self.user = user
         self.password = password
-        self._versions = self._file_versions()
-        self._context = self._load() if ca_cert or cert else None
+        self._context: ssl.SSLContext | None = None
+        self._contents = self.read_files()
+        if ca_cert or cert:
+            self._context = self._load()
 
     def tls_context(self) -> ssl.SSLContext:
-        """Return the context for a new connection. Changed files are read again, and ignored while they are invalid."""
-        previous, self._versions = self._versions, self._file_versions()
+        """Return the context for a new connection."""
         if self._context is None:
             self._context = self._load()
-        elif self._versions != previous:
+        return self._context
+
+    def read_files(self) -> list[bytes]:
+        """Return the contents of the files, or nothing if one is unreadable. This blocks if their mount hangs."""
+        try:
+            return [Path(path).read_bytes() for path in (self.ca_cert, self.cert, self.key) if path]
+        except OSError:
+            return []
+
+    def reload_if_changed(self, contents: list[bytes]) -> None:
+        """Load the files again if `read_files` has found a change. They are ignored while they are invalid.
+
+        This runs on the event loop, for which a fork waits. Another thread could be inside OpenSSL at a fork.
+        """
+        previous, self._contents = self._contents, contents
+        if contents != previous:
             try:
                 self._context = self._load()
             except ValueError as error:
                 logger.warning("keeping the previous TLS certificates", extra={"error": str(error)})
-        return self._context
-
-    def _file_versions(self) -> list[tuple[int, int, int]]:
-        try:
-            stats = [os.stat(path) for path in (self.ca_cert, self.cert, self.key) if path]
-        except OSError:
-            return []
-        return [(stat.st_ino, stat.st_ctime_ns, stat.st_size) for stat in stats]
 
     def _load(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name; TLS 1.2 or later

@@ -5,12 +5,16 @@ as values, and say whether the server can have seen the request.
 
 Two kinds of received frames bypass h2: DATA, which it would copy several times, and GOAWAY, after which it would reject
 the responses that are still due. This module therefore does the flow control for received data itself.
+
+A large message may take long on a slow link, so `Stream.advanced_at` tells callers that it is still moving. Buffers and
+proxies hide how far an upload has come. It is therefore interspersed with *marks*, which the server must acknowledge.
 """
 
 import asyncio
 import io
 import ipaddress
 import logging
+import math
 import os
 import socket
 import ssl
@@ -40,6 +44,8 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
 FRAME_BYTES_MAX: Final = 120 << 10
+UPLOAD_PIECE_BYTES: Final = 128 << 10  # the distance between marks, and the most that waits in the kernel
+SMALL_MESSAGE_BYTES: Final = 16 << 10  # such a message overtakes the uploads that wait for the socket
 STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
 
 # A silent server is probed with a frame that it must acknowledge: after `PROBE_AFTER_S` if a call is waiting for data,
@@ -79,6 +85,9 @@ class Stream:
         on_message: Receives each message as it arrives, in place of `read`.
         unsent: Request bytes that wait for flow control.
         is_request_complete: Whether the request ends after `unsent`.
+        marks_ahead: The number of marks that the connection had sent before the latest request bytes.
+        advanced_at: The loop time at which a message last came closer to its end, in either direction. It is minus
+            infinity after a complete response.
     """
 
     def __init__(
@@ -96,6 +105,8 @@ class Stream:
         self.on_message = on_message
         self.unsent: deque[bytes | memoryview] = deque()
         self.is_request_complete = False
+        self.marks_ahead = 0
+        self.advanced_at = -math.inf
         self._connection = connection
         self._message_header = b""
         self._message_body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
@@ -169,11 +180,13 @@ class Stream:
                 break
             start, message = end, self._message_body.getvalue()
             self._message_header, self._message_body = b"", io.BytesIO()
+            self.advanced_at = self._connection.loop.time() if end < len(data) else -math.inf
             if self.on_message is not None:
                 self.on_message(message)
             else:
                 self._messages.append(message)
                 self._wake_reader()
+        self.advanced_at = self._connection.loop.time() if self._message_header else -math.inf
         if not self._messages:  # otherwise `read` does this later, so that a slow reader slows the server down
             self._replenish_window()
 
@@ -254,6 +267,9 @@ class Connection(asyncio.BufferedProtocol):
         self._flush_scheduled = False
         self._window_used_bytes = 0
         self._handshake_duration_s = 0.0
+        self._is_socket_full = False
+        self._marks_sent, self._marks_acknowledged = 2, 0  # the SETTINGS frames of the preface count too
+        self._bytes_since_mark = 0
         # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
         self._probe_timeout_at_s: float | None = None  # the value of `_silent_s` at which the pending probe times out
@@ -336,6 +352,8 @@ class Connection(asyncio.BufferedProtocol):
     async def _connect(self, sock: socket.socket) -> None:
         try:
             sock.setblocking(False)
+            with suppress(OSError, AttributeError):  # a Unix socket, or Windows
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UPLOAD_PIECE_BYTES)
             await self.loop.sock_connect(sock, self.address)
             if self._check is not None:
                 self._check(sock)
@@ -380,11 +398,17 @@ class Connection(asyncio.BufferedProtocol):
 
     def _send_probe(self) -> None:
         latency_s = min(self._handshake_duration_s, PROBE_TIMEOUT_S)
-        upload_s = self._bytes_sent_since_receive / SLOW_LINK_BYTES_PER_S
+        piece_bytes = UPLOAD_PIECE_BYTES if self._marks_acknowledged < self._marks_sent else 0
+        upload_s = max(self._bytes_sent_since_receive, piece_bytes) / SLOW_LINK_BYTES_PER_S
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
-        # The probe is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
+        self._send_mark()
+
+    def _send_mark(self) -> None:
+        # This is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
         self._h2.update_settings({})
+        self._marks_sent += 1
+        self._bytes_since_mark = 0
         self._flush()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -417,23 +441,38 @@ class Connection(asyncio.BufferedProtocol):
     # Sending
 
     def send(self, stream: Stream) -> None:
-        """Send as much of a stream's request as flow control allows."""
+        """Send as much of a stream's request as flow control and the socket allow."""
         h2, unsent = self._h2, stream.unsent
         if (h2_stream := h2.streams.get(stream.id)) is None or h2_stream.closed:
             return  # the server has ended the stream, and that event is about to be handled
         while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
+            if self._is_socket_full and len(unsent[0]) > SMALL_MESSAGE_BYTES:
+                break
+            if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
+                if self._marks_acknowledged == self._marks_sent:  # an upload begins, and has had no chance to advance
+                    stream.advanced_at = self.loop.time()
+                self._send_mark()
             chunk = unsent.popleft()
             if len(chunk) > size:
                 view = memoryview(chunk)
                 chunk = view[:size]
                 unsent.appendleft(view[size:])
             self._bytes_sent_since_receive += len(chunk)
+            self._bytes_since_mark += len(chunk)
+            stream.marks_ahead = self._marks_sent
             is_last = stream.is_request_complete and not unsent
             h2.send_data(stream.id, chunk, end_stream=is_last)
             if is_last:
                 self._flush_soon()
             else:
                 self._flush()
+
+    def pause_writing(self) -> None:
+        self._is_socket_full = True
+
+    def resume_writing(self) -> None:
+        self._is_socket_full = False
+        self.loop.call_soon(self._resume_sending)  # not from within the transport's own write
 
     def _flush_soon(self) -> None:
         if len(self._streams) <= 2:  # deferring gains nothing if few calls are running
@@ -489,6 +528,8 @@ class Connection(asyncio.BufferedProtocol):
             if (size := size_high << 16 | size_low) > FRAME_BYTES_MAX:
                 raise ProtocolError(f"frame of {size} bytes")
             if (end := body_start + size) > len(received):
+                if kind == _DATA and (stream := self._streams.get(stream_id)):
+                    stream.advanced_at = self.loop.time()
                 break
             if kind == _DATA:
                 self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
@@ -544,6 +585,15 @@ class Connection(asyncio.BufferedProtocol):
                 self._on_settings(event)
             case events.WindowUpdated():
                 self._resume_sending()
+            case events.SettingsAcknowledged():
+                self._on_mark_acknowledged()
+
+    def _on_mark_acknowledged(self) -> None:
+        """Every request that comes after the mark has moved closer to the server."""
+        self._marks_acknowledged += 1
+        for stream in self._streams.values():
+            if stream.marks_ahead >= self._marks_acknowledged or (stream.unsent and self._is_socket_full):
+                stream.advanced_at = self.loop.time()
 
     def _on_peer_port(self, setting: int) -> None:
         """Close the connection. Without TLS, a server is believed only if it is on this machine."""

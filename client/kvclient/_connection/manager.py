@@ -9,7 +9,7 @@ to standard etcd unary RPCs. All other calls, and requests too large for a batch
 
 import asyncio
 import math
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -22,6 +22,7 @@ from kvclient._connection.calls import Call
 from kvclient._connection.clock import monotonic
 from kvclient._connection.contention import Contention
 from kvclient._connection.context import ClientContext, remaining_s
+from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool, timeout_header
 from kvclient._connection.process import objects_to_reset_after_fork, start_task
 from kvclient._connection.retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
@@ -160,7 +161,8 @@ class ConnectionManager:
     ) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
 
-        A slow attempt that may be repeated keeps running while the next endpoint is tried, and its answer counts.
+        A slow attempt that may be repeated keeps running while the next endpoint is tried, and its answer counts. No
+        further endpoint is tried while a large request or response is moving.
 
         Args:
             timeout_s: Time for all attempts; None for the client's default.
@@ -181,6 +183,7 @@ class ConnectionManager:
         retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
         attempt = retries.first_attempt()
         running: dict[asyncio.Task[bytes | Failure], str] = {}  # the unanswered attempts and their endpoints
+        streams: list[Stream] = []  # of those attempts
         is_safe_to_retry = call.is_read or is_idempotent
         send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=is_safe_to_retry)
         try:
@@ -189,8 +192,8 @@ class ConnectionManager:
                     await asyncio.sleep(attempt.backoff_s)
                 if running or (is_safe_to_retry and len(self.context.endpoints) > 1):
                     until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, monotonic()))
-                    running[asyncio.create_task(send(until_deadline))] = attempt.endpoint
-                    response, attempt = await _first_response(running, attempt)
+                    running[asyncio.create_task(send(until_deadline, on_open=streams.append))] = attempt.endpoint
+                    response, attempt = await _first_response(running, attempt, streams, self.context.stall_timeout_s)
                 else:  # the attempt has all the remaining time
                     response = await send(attempt)
                 result = _decode(call, response, attempt.endpoint)
@@ -283,6 +286,7 @@ class ConnectionManager:
         cluster_id: int = 0,
         can_fail_over: bool = False,
         is_safe_to_retry: bool = False,
+        on_open: Callable[[Stream], None] | None = None,
     ) -> bytes | Failure:
         """Make one attempt, and return the encoded response or why it failed.
 
@@ -304,6 +308,8 @@ class ConnectionManager:
         )
         if isinstance(stream, Failure):
             return stream
+        if on_open is not None:
+            on_open(stream)
         response = await stream.call(call.request.SerializeToString(), deadline - monotonic())
         # The pool returns the failure, made retryable if a stale auth token caused it.
         return pool.discard_suspect_token_or_connection(stream, response) if isinstance(response, Failure) else response
@@ -370,12 +376,18 @@ def _parse_cluster_id(response: bytes) -> int:
 
 
 async def _first_response(
-    running: dict[asyncio.Task[bytes | Failure], str], newest: Attempt
+    running: dict[asyncio.Task[bytes | Failure], str], newest: Attempt, streams: list[Stream], stall_timeout_s: float
 ) -> tuple[bytes | Failure, Attempt]:
-    """Remove the first of the `running` attempts to finish, and return its outcome. Time out when `newest` would."""
-    done, _ = await asyncio.wait(running, timeout=newest.timeout_s, return_when=asyncio.FIRST_COMPLETED)
-    if not done:
-        return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", newest.endpoint), newest
+    """Remove the first of the `running` attempts to finish, and return its outcome.
+
+    Time out when `newest` would, but not before the attempts' `streams` have stood still for `stall_timeout_s`.
+    """
+    wait_s = newest.timeout_s
+    while not (done := (await asyncio.wait(running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED))[0]):
+        advanced_at = max((stream.advanced_at for stream in streams), default=-math.inf)
+        wait_s = advanced_at + min(stall_timeout_s, newest.timeout_s) - asyncio.get_running_loop().time()
+        if wait_s <= 0:
+            return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", newest.endpoint), newest
     # If several have finished, prefer one that succeeded.
     task = min(done, key=lambda task: isinstance(task.result(), Failure))
     return task.result(), replace(newest, endpoint=running.pop(task))

@@ -5,6 +5,7 @@ import math
 import socket
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -15,11 +16,12 @@ from kvclient._connection.clock import monotonic
 from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._connection.grpc import Connection, Metadata, Stream
-from kvclient._connection.process import run_in_thread, start_task, unpatched_by_gevent
+from kvclient._connection.process import Refresher, start_task, unpatched_by_gevent
 from kvclient._connection.retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, Cause, Failure, is_stale_token
 from kvclient.errors import ClientClosed, Code
 
 NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
+REFRESH_WAIT_S: Final = 0.25  # after this, a dial makes do with the addresses and certificates that it had before
 REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to notice that a server is back
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
@@ -44,6 +46,8 @@ class Channel:
         self._is_default = context.has_default_endpoints and endpoint == DEFAULT_ENDPOINT
         self._dialing: asyncio.Task[Failure | None] | None = None
         self._addresses: list[tuple[int, Any]] = []
+        self._lookup = Refresher(partial(_look_up, endpoint))
+        self._certificate_files = Refresher(context.credentials.read_files)
         self._last_address: Any = None
         self._is_closed = False
 
@@ -71,7 +75,8 @@ class Channel:
         for connection in self.connections:
             connection.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
         dialing = [self._dialing] if self._dialing is not None and self._dialing.cancel() else []
-        return [*dialing, *(connection.task for connection in self.connections)]
+        refreshing = [*self._lookup.cancel(), *self._certificate_files.cancel()]
+        return [*dialing, *refreshing, *(connection.task for connection in self.connections)]
 
     def _usable(self) -> Connection | None:
         for connection in self.connections:
@@ -94,6 +99,8 @@ class Channel:
             addresses = redirects or await self._resolve()
         except (OSError, UnicodeError) as error:
             return self._failure(f"cannot resolve the host name: {error}")
+        if self._tls and (contents := await self._certificate_files.result(REFRESH_WAIT_S)) is not None:
+            self._tls.reload_if_changed(contents)
         attempts = []
         for family, address in addresses:
             attempts.append(Connection(self._endpoint, family, address, self._tls, self._check))
@@ -127,9 +134,7 @@ class Channel:
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
         try:
-            getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
-            records = await run_in_thread(getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
-            self._addresses = list(dict.fromkeys((family, address) for family, *_, address in records))
+            self._addresses = await self._lookup.result(REFRESH_WAIT_S if self._addresses else None) or self._addresses
         except OSError:
             if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
                 raise
@@ -241,6 +246,12 @@ class ConnectionPool:
         else:
             return self.discard_suspect_token_or_connection(stream, response)
         return None
+
+
+def _look_up(endpoint: str) -> list[tuple[int, Any]]:
+    getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
+    records = getaddrinfo(*split_endpoint(endpoint), socket.AF_UNSPEC, socket.SOCK_STREAM)
+    return list(dict.fromkeys((family, address) for family, *_, address in records))
 
 
 def timeout_header(timeout_s: float) -> tuple[str, str]:

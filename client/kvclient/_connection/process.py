@@ -16,7 +16,7 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -65,6 +65,30 @@ async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
 
     start_thread(run)
     return await future
+
+
+class Refresher(Generic[T]):
+    """Repeats a blocking call that may hang, such as a name lookup, on one thread at a time. Bound to one loop."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._function = function
+        self._call: asyncio.Task[T] | None = None
+
+    async def result(self, timeout_s: float | None) -> T | None:
+        """Return the outcome of a call, or None after `timeout_s`. The call then goes on, for the next caller."""
+        if self._call is None:
+            self._call = start_task(run_in_thread(self._function))
+            self._call.add_done_callback(lambda call: call.cancelled() or call.exception())  # it may stay unread
+        call = self._call
+        await asyncio.wait([call], timeout=timeout_s)
+        if not call.done():
+            return None
+        self._call = None
+        return call.result()
+
+    def cancel(self) -> "list[asyncio.Task[T]]":
+        """Abandon the call under way, and return the tasks that will finish shortly."""
+        return [self._call] if self._call is not None and self._call.cancel() else []
 
 
 def start_task(coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":

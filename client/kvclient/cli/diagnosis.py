@@ -3,9 +3,11 @@
 import os
 import socket
 from collections.abc import Sequence
+from queue import Empty, SimpleQueue
 from typing import Final
 
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, split_endpoint
+from kvclient._connection.process import start_thread
 from kvclient.model.results import Member
 
 TIMEOUT_S: Final = 1.0  # of a diagnosis, which only delays the error
@@ -44,8 +46,18 @@ def is_listening(endpoint: str) -> bool:
     """Return whether anything accepts connections at `host:port` or `unix://path`."""
     if endpoint.startswith(UNIX_SCHEME):
         return os.path.exists(endpoint.removeprefix(UNIX_SCHEME))
+    has_connected: SimpleQueue[bool] = SimpleQueue()
+
+    def connect() -> None:
+        try:
+            socket.create_connection(split_endpoint(endpoint), timeout=TIMEOUT_S).close()
+        except (OSError, ValueError):
+            has_connected.put(False)
+        else:
+            has_connected.put(True)
+
+    start_thread(connect)  # the socket's timeout does not cover the name lookup
     try:
-        socket.create_connection(split_endpoint(endpoint), timeout=TIMEOUT_S).close()
-    except (OSError, ValueError):
+        return has_connected.get(timeout=TIMEOUT_S)
+    except Empty:
         return False
-    return True

@@ -45,6 +45,9 @@ from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
+UPLOAD_PROGRESS_BYTES: Final = 64 << 10
+"""A connection's requests are advancing, rather than being held open, if this much arrives between two checks."""
+
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
 _STREAM_ID_BYTES: Final = 100  # and of an entry in `Calls.closed_locally`
@@ -111,6 +114,20 @@ class ServerConnection:
         events, self.calls.events = self.calls.events, []
         return events
 
+    def set_room(self, size_bytes: int) -> list[int]:
+        """Let at most `size_bytes` more of the responses into the output, until the next call.
+
+        Returns:
+            The ids of the streams that may send again. They get no `Drained` event.
+        """
+        if not (drained := self._sender.set_room(size_bytes)):
+            return drained
+        calls = self.calls
+        for stream_id in drained:
+            if calls.streams[stream_id].trailers is not None:
+                calls.on_send_queue_drained(stream_id)
+        return [stream_id for stream_id in drained if stream_id in calls.streams]
+
     def send_setting(self, identifier: int, value: int) -> None:
         """Queue a SETTINGS frame with a setting that does not affect the protocol."""
         self._sender.write_frame(frame(SETTINGS, 0, 0, encode_setting(identifier, value)))
@@ -130,10 +147,10 @@ class ServerConnection:
         """Identify everything that the client has sent only in part, unless flow control may be blocking the rest.
 
         Returns:
-            Identifiers that stay the same while more bytes arrive, so comparing two results detects a slow sender.
+            Identifiers that stay the same while bytes only trickle in, so comparing two results detects such a sender.
         """
         parts: set[Hashable] = {
-            ("message", stream_id, stream.messages_received)
+            ("message", stream_id, stream.messages_received, self._received_bytes // UPLOAD_PROGRESS_BYTES)
             for stream_id, stream in self.calls.streams.items()
             # While the server has not consumed a stream's earlier messages, flow control may be blocking the client.
             if stream.reader is not None and stream.reader.incomplete_bytes and not stream.unconsumed_bytes

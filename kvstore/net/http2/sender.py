@@ -1,9 +1,11 @@
 """Outgoing frames and send-side flow control (RFC 9113, section 5.2).
 
-Data that exceeds a window is queued on its stream. Streams that wait only for the connection's window are served
+Data that exceeds a window is queued on its stream, and so is data for which the socket has no *room*: what has been put
+into the output can no longer be overtaken. Streams that wait only for the connection's window or for room are served
 round-robin, one frame each, so that a large response does not delay small ones.
 """
 
+import sys
 from collections import deque
 from struct import Struct
 from typing import Final, cast
@@ -30,8 +32,8 @@ from kvstore.net.http2.headers import (
 )
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
 
-_WRITE_BYTES: Final = 1 << 20
-"""Messages larger than this are not copied as a whole, and reach the socket in pieces of about this size."""
+_COPY_BYTES_MAX: Final = 1 << 20  # larger messages are not copied as a whole
+_TURN_BYTES: Final = 16 << 10  # the size of a frame while other streams wait; a unary response this small needs no room
 
 _DATA_TYPE_AND_FLAGS: Final = bytes((DATA, 0))
 _NOT_COMPRESSED: Final = b"\0"  # the first byte of a gRPC message prefix
@@ -60,11 +62,14 @@ class Sender:
         "output_data_bytes",
         "parts",
         "peer_settings",
+        "room_bytes",
     )
 
     def __init__(self) -> None:
         self.peer_settings = PeerSettings()
         self.connection_window = WINDOW_DEFAULT
+        self.room_bytes = sys.maxsize
+        """How much more data may be put into the output. It is unlimited until `set_room` is called."""
         self.blocked_bytes = 0
         """The memory of the data that is blocked by flow control. A partly sent piece counts in full."""
         self.output_data_bytes = 0
@@ -75,21 +80,11 @@ class Sender:
         # The HPACK instruction that disables the dynamic table. It is sent with the first header block, then cleared.
         self._table_size_update = DISABLE_DYNAMIC_TABLE
 
-    def take_output(self, *, limit_size: bool = False) -> bytes:
-        """Remove and return the output buffer. With `limit_size`, take only about 1 MiB of a large one."""
-        parts = self.parts
-        if not parts:
+    def take_output(self) -> bytes:
+        """Remove and return the output buffer."""
+        if not (parts := self.parts):
             return b""
-        if limit_size and self.output_data_bytes > 2 * _WRITE_BYTES:
-            size = end = 0
-            while size < _WRITE_BYTES:
-                if isinstance(parts[end], memoryview):
-                    size += len(parts[end])
-                end += 1
-            parts, self.parts = parts[:end], parts[end:]
-            self.output_data_bytes -= size
-        else:
-            self.parts, self.output_data_bytes, self.copied_bytes = [], 0, 0
+        self.parts, self.output_data_bytes, self.copied_bytes = [], 0, 0
         return b"".join(parts)
 
     def write_frame(self, whole_frame: bytes) -> None:
@@ -101,13 +96,12 @@ class Sender:
     def try_respond_at_once(self, stream_id: int, stream: Stream, message: bytes) -> bool:
         """Send a complete unary response if the message fits one frame and both windows. Return whether it did."""
         size = len(message) + MESSAGE_PREFIX_BYTES
-        if (
-            size > self.connection_window
-            or size > stream.send_window
-            or size > self.peer_settings.frame_bytes_max
-            or self._table_size_update
-        ):
+        if size > self.connection_window or size > stream.send_window or self._table_size_update:
             return False
+        if size > _TURN_BYTES:  # every peer accepts smaller frames
+            if size > self.peer_settings.frame_bytes_max or size > self.room_bytes:
+                return False
+            self.room_bytes -= size
         self.connection_window -= size
         self.copied_bytes += size
         self.parts += (
@@ -141,9 +135,9 @@ class Sender:
             parts = [
                 part for item in message for part in (len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"), item) if part
             ]
-            is_large = sum(map(len, message)) > _WRITE_BYTES
+            is_large = sum(map(len, message)) > _COPY_BYTES_MAX
             return self._enqueue(stream_id, stream, parts if is_large else [b"".join(parts)])  # joined to share frames
-        if isinstance(message, list) or len(message) > _WRITE_BYTES:
+        if isinstance(message, list) or len(message) > _COPY_BYTES_MAX:
             parts = message if isinstance(message, list) else [message]
             return self._enqueue(stream_id, stream, [_NOT_COMPRESSED + sum(map(len, parts)).to_bytes(4, "big"), *parts])
         size = len(message) + MESSAGE_PREFIX_BYTES
@@ -153,7 +147,9 @@ class Sender:
             and size <= self.connection_window
             and size <= stream.send_window
             and size <= self.peer_settings.frame_bytes_max
+            and size <= self.room_bytes
         ):
+            self.room_bytes -= size
             self.connection_window -= size
             stream.send_window -= size
             self.output_data_bytes += len(message)
@@ -192,6 +188,11 @@ class Sender:
 
     # Flow control
 
+    def set_room(self, size_bytes: int) -> list[int]:
+        """Set `room_bytes` and send queued data. Return the ids of the streams that this drained."""
+        self.room_bytes = size_bytes
+        return self._drain()
+
     def update_connection_window(self, increment: int) -> list[int]:
         """Grow the connection's window and send queued data. Return the ids of the streams that this drained.
 
@@ -223,7 +224,7 @@ class Sender:
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Send as much of one stream's queue as the windows allow, and return whether that was all.
 
-        No other stream can drain here: if one is waiting for the connection's window, that window is exhausted.
+        No other stream can drain here: if one is waiting, the connection's window or the room is exhausted.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream
@@ -233,16 +234,16 @@ class Sender:
         return not stream.send_queue
 
     def _drain(self) -> list[int]:
-        """Send frames round-robin while the window lasts, and return the ids of the streams that drained."""
+        """Send frames round-robin while the window and the room last. Return the ids of the drained streams."""
         ready, drained = self._awaiting_connection_window, []
-        while ready and self.connection_window > 0:
+        while ready and self.connection_window > 0 and self.room_bytes > 0:
             stream_id = next(iter(ready))
             stream = ready.pop(stream_id)
             assert stream.send_queue, f"stream {stream_id} is ready with nothing to send"
             first = stream.send_queue[0]
-            size = min(
-                len(first), self.connection_window, stream.send_window, self.peer_settings.frame_bytes_max, _WRITE_BYTES
-            )
+            frame_bytes = _TURN_BYTES if ready else self.peer_settings.frame_bytes_max
+            size = min(len(first), self.connection_window, stream.send_window, frame_bytes, self.room_bytes)
+            self.room_bytes -= size
             if size == len(first):
                 self.blocked_bytes -= _whole_size(stream.send_queue.popleft())
             else:

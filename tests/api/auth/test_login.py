@@ -188,3 +188,11 @@ async def test_polls_are_audited_once_per_connection_and_user(tmp_path):
         for _ in range(2):
             assert await node.outcome("alice", "LogRead") == DENIED
     assert [record["user"] for record in read_audit_log(tmp_path / "audit")] == ["root", "bob"] * 2 + ["alice"] * 2
+
+
+def test_audit_log_rotates(tmp_path, monkeypatch):
+    monkeypatch.setattr(audit, "_FILE_BYTES_MAX", 100)  # one record
+    with closing(audit.AuditLog(tmp_path / "audit")) as log:
+        for number in range(7):
+            log.record("admin", method=str(number))
+    assert [read_audit_log(path)[0]["method"] for path in sorted(tmp_path.iterdir())] == list("65432")

@@ -59,14 +59,15 @@ async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
     for stream_id in (None, call):  # None stands for the whole connection
         pair.client.increment_flow_control_window(1 << 30, stream_id)
     pair.exchange()
-    pair.server.calls.respond(call, response)
     loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
     protocol = Http2Socket(pair.server, lambda: None)
     transport, _ = await loop.connect_accepted_socket(lambda: ScheduledTransport(UNMETERED, protocol), ours)
+    pair.server.calls.respond(call, response)
+    protocol.flush()
     with theirs:
         theirs.setblocking(False)
         while call not in pair.ended:
-            assert transport.get_write_buffer_size() < 3 << 20
+            assert transport.get_write_buffer_size() < 1 << 18
             for event in pair.client.receive_data(await loop.sock_recv(theirs, 1 << 16)):
                 pair.record_client_event(event, acknowledge_data=False)
     await protocol.wait_closed(timeout_s=0)

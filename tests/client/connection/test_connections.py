@@ -3,9 +3,10 @@
 import asyncio
 import os
 import socket
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import pytest
 from grpc import StatusCode
@@ -138,6 +139,26 @@ def test_name_is_resolved_again_for_each_connection(connect, server, dns):
         client.put("a", "1")
     dns[:] = [server.port]
     assert client.get("a") is None
+
+
+def test_hanging_lookups_delay_neither_another_name_nor_a_name_that_is_known(server, dns, monkeypatch):
+    resolve, has_ended, hanging = socket.getaddrinfo, threading.Event(), {"lost.test"}
+
+    def resolve_or_hang(host, *arguments):
+        if host in hanging:
+            has_ended.wait()
+        return resolve(host, *arguments)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_or_hang)
+    dns.append(server.port)
+    with ExitStack() as cleanup:
+        cleanup.callback(has_ended.set)
+        client = cleanup.enter_context(Client(["lost.test", "cluster.test"], timeout=WAIT_S))
+        client.put("a", "1")
+        hanging.add("cluster.test")
+        server.stop()
+        server.start()
+        assert client.get("a").value == b"1"
 
 
 def test_ipv6(server, loop):

@@ -5,6 +5,7 @@ The fixtures `endpoint` and `server` do not use TLS. A `pipelined` client batche
 
 import asyncio
 import logging
+import os
 import shutil
 import ssl
 import subprocess
@@ -138,6 +139,15 @@ def test_rotated_files_are_used_unless_they_are_invalid(tls_endpoint, certs, tmp
         paths["key"].write_text("half written")
         client.put("a", "2")
     assert "keeping the previous" in caplog.text
+
+
+def test_hanging_file_leaves_the_loaded_certificates_in_use(tls_endpoint, certs, tmp_path):
+    paths = tls_options(certs) | {"key": Path(shutil.copy(tls_options(certs)["key"], tmp_path / "key"))}
+    with Client(tls_endpoint, timeout=WAIT_S, **paths) as client:
+        paths["key"].unlink()
+        os.mkfifo(paths["key"])  # opening it blocks
+        client.put("a", "1")
+    os.close(os.open(paths["key"], os.O_WRONLY))
 
 
 FORK_THEN_PATCH_SCRIPT = """

@@ -157,6 +157,11 @@ class SessionEngine:
             if call is not None and self._release_window(call):
                 self._on_response(call, read, now)
 
+    def on_progress(self, at: float) -> None:
+        """Record when a message of the open stream last came closer to its end, in either direction."""
+        if self._window.is_open:
+            self._window.note_progress(at)
+
     def on_stream_lost(self, failure: Failure | None, now: float) -> None:
         """Requeue the outstanding calls after a stream ended or failed to open."""
         if failure is not None:

@@ -82,6 +82,11 @@ class SendWindow:
         if self.drain_deadline == math.inf:
             self.drain_deadline = now + self._drain_timeout_s
 
+    def note_progress(self, at: float) -> None:
+        """Record that a large message was still moving at that time. Neither a stall nor a drain cuts it off."""
+        self.last_activity_at = max(self.last_activity_at, at)
+        self.drain_deadline = max(self.drain_deadline, at + self._stall_timeout_s)
+
     def resume(self) -> None:
         """Allow new requests again."""
         self.drain_deadline = math.inf

@@ -288,6 +288,8 @@ class Pipeline:
     def _advance(self) -> None:
         """Act on the engine's state after an event: switch streams, resolve futures and rearm the timer."""
         engine, now = self._engine, self.loop.time()
+        if self._stream is not None and (advanced_at := self._stream.advanced_at) > -math.inf:
+            engine.on_progress(advanced_at)
         reason = engine.disconnect_reason(now)
         if reason is DisconnectReason.REPLACE_SESSION:
             self._drop_streams()
@@ -351,6 +353,11 @@ class _SessionStream:
         self._pool = pool
         self._rpc: Stream  # set once connected
         self._task = start_task(self._run(open_request, connect_timeout_s))
+
+    @property
+    def advanced_at(self) -> float:
+        """See `Stream.advanced_at`."""
+        return -math.inf if self.first_batch is None else self._rpc.advanced_at
 
     def send(self, batch: ClientBatch) -> None:
         self._rpc.send(batch.SerializeToString())

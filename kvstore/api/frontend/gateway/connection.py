@@ -33,6 +33,7 @@ from kvstore.api.frontend.gateway.probes import HEALTH_PATHS, HttpResponse, Prob
 from kvstore.api.pacing import run_in_slices
 from kvstore.callers import UNMETERED, Holding
 from kvstore.net import scheduled_transport
+from kvstore.net.http2.connection import UPLOAD_PROGRESS_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -279,7 +280,10 @@ class HttpConnection(asyncio.Protocol):
                     if self._routes and self._account.is_anonymous and event.method == b"POST":
                         self._dispatcher.identify(self._context(event))  # before a large body arrives
                 case h11.Data():
+                    steps = len(self._body) // UPLOAD_PROGRESS_BYTES
                     self._body += event.data
+                    if len(self._body) // UPLOAD_PROGRESS_BYTES > steps and not self._account.is_anonymous:
+                        self._set_timeout(self._request_timeout_s)
                     if len(self._body) > self._body_bytes_max:
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return

@@ -1,0 +1,166 @@
+"""Large messages on a slow link are sent once, and small calls beside them do not wait for them."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+from kvclient import AsyncClient, Compare, Get
+from kvproto.etcd import rpc_pb2 as rpc
+
+from tests.e2e.clusters import call_rpc
+from tests.tcp_proxy import TcpProxy
+from tests.virtual.cluster import VirtualCluster
+
+MB = 1_000_000
+VALUE = bytes(MB)
+each_transport = pytest.mark.parametrize("pipelined", [True, False], ids=["stream", "unary"])
+
+
+def slow_link(endpoint: str, bytes_per_s: float) -> TcpProxy:
+    proxy = TcpProxy(endpoint, bytes_per_s=bytes_per_s)
+    proxy.read_bytes = int(bytes_per_s / 10)
+    return proxy
+
+
+@asynccontextmanager
+async def behind_slow_links(
+    cluster: VirtualCluster, bytes_per_s: float, **options: object
+) -> AsyncIterator[tuple[AsyncClient, list[TcpProxy]]]:
+    """Yield a client that reaches each node through a proxy. It starts at a follower, and learns of the leader."""
+    async with AsyncExitStack() as stack:
+        nodes = [*cluster.followers, cluster.leader]
+        proxies = [slow_link(cluster.endpoint(node_id), bytes_per_s) for node_id in nodes]
+        endpoints = [await stack.enter_async_context(proxy.listening()) for proxy in proxies]
+        client = await stack.enter_async_context(AsyncClient(endpoints, **options))
+        # The nodes advertise their own addresses, which would bypass the proxies.
+        client._connections.context.allowed_addresses = lambda _urls: endpoints[-1:]
+        yield client, proxies
+
+
+async def fill(cluster: VirtualCluster, megabytes: int) -> None:
+    client = cluster.client()
+    for number in range(megabytes):
+        await client.put(f"large/{number}", VALUE)
+
+
+def megabytes_carried(proxies: list[TcpProxy]) -> float:
+    return sum(proxy.forwarded_bytes for proxy in proxies) / MB
+
+
+@each_transport
+@pytest.mark.parametrize(
+    ("megabytes", "bytes_per_s", "timeout_s"),
+    [
+        pytest.param(24, 2 * MB, 40, marks=pytest.mark.slow),
+        (2, MB / 4, 10),
+        pytest.param(1, 40_000, 30, marks=pytest.mark.slow),
+    ],
+)
+async def test_list_is_sent_once(virtual_cluster, pipelined, megabytes, bytes_per_s, timeout_s):
+    await fill(virtual_cluster, megabytes)
+    async with behind_slow_links(virtual_cluster, bytes_per_s, timeout=timeout_s, pipelined=pipelined) as (
+        client,
+        proxies,
+    ):
+        assert len((await client.get("large/", prefix=True)).kvs) == megabytes
+    assert megabytes_carried(proxies) < 1.1 * megabytes
+
+
+async def watch_large_event(client: AsyncClient, _directory: Path) -> None:
+    async with client.watch("large/0", start_revision=1) as watch:
+        await watch.next(timeout=30)
+
+
+CALLS = {  # each moves one megabyte
+    "get": lambda client, _: client.get("large/0"),
+    "put": lambda client, _: client.put("key", VALUE),
+    "put with ttl": lambda client, _: client.put("key", VALUE, ttl=60),
+    "many puts": lambda client, _: asyncio.gather(*(client.put(f"key{i}", VALUE[:50_000]) for i in range(20))),
+    "compare": lambda client, _: client.txn().when(Compare.value("key") == VALUE).then(Get("key")).commit(),
+    "watch": watch_large_event,
+    "snapshot": lambda client, directory: client.maintenance.snapshot(directory / "backup"),
+}
+
+
+@pytest.mark.slow
+@each_transport
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster, tmp_path, pipelined, call):
+    await fill(virtual_cluster, 1)
+
+    async def chatter() -> None:
+        """Make answers arrive meanwhile, which say nothing about how far an upload has come."""
+        async with client.watch("chatter"):
+            while True:
+                await direct.put("chatter", "")
+                await asyncio.sleep(3)
+
+    direct = virtual_cluster.client()
+    async with behind_slow_links(virtual_cluster, 100_000, timeout=14, pipelined=pipelined) as (client, proxies):
+        chatting = asyncio.create_task(chatter())
+        await asyncio.sleep(0.1)
+        await call(client, tmp_path)
+        chatting.cancel()
+        await asyncio.wait([chatting])
+    assert 1 < megabytes_carried(proxies) < 1.3
+
+
+@each_transport
+async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster, pipelined):
+    await fill(virtual_cluster, 1)
+    async with behind_slow_links(virtual_cluster, MB, timeout=10, pipelined=pipelined) as (client, proxies):
+        get = asyncio.create_task(client.get("large/0"))
+        await asyncio.sleep(0.3)
+        for connection in proxies[0].connections:
+            connection.black_hole()
+        assert (await get).value == VALUE
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+async def test_upload_may_take_minutes(virtual_cluster):
+    async with behind_slow_links(virtual_cluster, 80_000, timeout=300, pipelined=False) as (client, proxies):
+        await asyncio.gather(*(client.put(f"key{number}", VALUE) for number in range(6)))
+    assert megabytes_carried(proxies) < 6.1
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("direction", ["download", "upload"])
+async def test_lease_is_renewed_beside_a_transfer(virtual_cluster, direction):
+    await fill(virtual_cluster, 16)
+    async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40) as (client, _), client.lease(ttl=3):
+        if direction == "download":
+            await client.get("large/", prefix=True)
+        else:
+            await asyncio.gather(*(client.put(f"key{number}", VALUE) for number in range(16)))
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("lists", [1, 24])
+async def test_small_calls_of_grpcio_overtake_large_responses(virtual_cluster, lists):
+    """etcd takes 1.1 s for a small call beside one list of 24 MB at 16 Mbit/s."""
+    await fill(virtual_cluster, 24 // lists)
+    loop, waits_s = asyncio.get_running_loop(), []
+    options = [("grpc.max_receive_message_length", -1), ("grpc.http2.lookahead_bytes", 32 * MB)]
+    async with (
+        slow_link(virtual_cluster.endpoint(1), 2 * MB).listening() as endpoint,
+        grpc.aio.insecure_channel(endpoint, options) as channel,
+    ):
+        lease_id = (await call_rpc(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=5))).ID
+        renewals = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")()
+        request = rpc.RangeRequest(key=b"large/", range_end=b"large0")
+        listing = asyncio.gather(*(call_rpc(channel, "KV/Range", request) for _ in range(lists)))
+        while not listing.done():
+            started_at = loop.time()
+            await renewals.write(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+            await call_rpc(channel, "KV/Range", rpc.RangeRequest(key=b"small"))
+            assert rpc.LeaseKeepAliveResponse.FromString(await renewals.read()).TTL == 5
+            waits_s.append(loop.time() - started_at)
+            await asyncio.sleep(0.5)
+        assert sum(len(response.kvs) for response in await listing) == 24
+    assert max(waits_s) < 1.1

@@ -20,6 +20,7 @@ from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.server.peer_list import format_peers
 from kvstore.system.node_output import JOINED_MESSAGE
+from kvstore.system.threads import run_in_own_thread
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +58,8 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
             await asyncio.sleep(_PROMOTION_POLL_S)
     finally:
         timer.cancel()
-    logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": _client_command(config)})
+    command = await run_in_own_thread(_client_command, config)  # which looks for certificate files
+    logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": command})
 
 
 def _client_command(config: ServerConfig) -> str:

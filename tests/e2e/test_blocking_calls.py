@@ -61,7 +61,7 @@ def calls_that_could_wait(trace: list[str], data_dir: Path) -> Iterator[str]:
         if MAKES_NON_BLOCKING.search(line):
             non_blocking.update(CHANNEL.findall(line))
         is_serving = name == "listen" or (is_serving and name != "execve")
-        if target.startswith(str(data_dir)):
+        if target.startswith((str(data_dir), str(data_dir.with_name("partitions")))):  # only test clusters have that
             is_allowed = name in FILE_CALLS.split() or re.fullmatch(SYNCS_ON_THE_LOOP.get(name, "$^"), target)
         elif target.startswith("/"):
             is_allowed = name in FILE_CALLS.split() and (
@@ -105,8 +105,8 @@ def test_blocking_call_is_noticed(tmp_path: Path, statement: str) -> None:
 
 def use_every_service(client: Client, directory: Path) -> None:
     with client.watch("key", prefix=True) as watch, client.lease(ttl=60) as lease, client.lock("lock"):
-        for number in range(150):
-            client.put(f"key{number}", bytes(10_000), lease=lease.lease_id)
+        for number in range(30):
+            client.put(f"key{number}", bytes(100_000), lease=lease.lease_id)
         watch.next(timeout=WAIT_S)
         client.get("key", prefix=True)
     client.queue("jobs").put("job")
@@ -118,7 +118,7 @@ def use_every_service(client: Client, directory: Path) -> None:
 
 
 def test_event_loop_waits_for_nothing_outside_the_process(tmp_path: Path) -> None:
-    """Node 1 uses TLS, authentication and host names. It founds a cluster, leads, sends a snapshot, and crashes."""
+    """Node 1 uses TLS, authentication and host names. It founds a cluster, leads, crashes, and exchanges snapshots."""
     trace, audit = tmp_path / "trace", tmp_path / "audit.log"
     flags = (*SHORT_LOG_RETENTION, f"--audit-log={audit}", "--log-level=debug")
     # Only the node whose arguments name the directory 1 is traced.
@@ -130,7 +130,7 @@ def test_event_loop_waits_for_nothing_outside_the_process(tmp_path: Path) -> Non
                 everywhere.maintenance.move_leader(1)
             use_every_service(client, tmp_path)
             client.maintenance.defragment()
-            added = cluster.add()
+            cluster.wait_settled(added := cluster.add())
             client.cluster.update_member(added, cluster.peer_address(added).replace("127.0.0.1", "localhost"))
             cluster.kill(added)
         options = cluster.client_options
@@ -155,8 +155,8 @@ def test_event_loop_waits_for_nothing_outside_the_process(tmp_path: Path) -> Non
         cluster.restart(added)
         cluster.kill(1)
         with Client(cluster.endpoint(2), timeout=WAIT_S, **options) as client:
-            for number in range(300):
-                client.put("key", str(number))
+            for number in range(30):
+                client.put(f"key{number}", bytes(100_000))
         cluster.restart(1)
         cluster.wait_settled()
     lines = trace.read_text().splitlines()

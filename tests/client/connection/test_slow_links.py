@@ -5,12 +5,10 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-import grpc
 import pytest
 from kvclient import AsyncClient, Compare, Get
-from kvproto.etcd import rpc_pb2 as rpc
+from kvclient._connection import grpc
 
-from tests.e2e.clusters import call_rpc
 from tests.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
 
@@ -129,38 +127,26 @@ async def test_upload_may_take_minutes(virtual_cluster):
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
-@pytest.mark.parametrize("direction", ["download", "upload"])
-async def test_lease_is_renewed_beside_a_transfer(virtual_cluster, direction):
-    await fill(virtual_cluster, 16)
+async def test_lease_is_renewed_beside_an_upload(virtual_cluster):
     async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40) as (client, _), client.lease(ttl=3):
-        if direction == "download":
-            await client.get("large/", prefix=True)
-        else:
-            await asyncio.gather(*(client.put(f"key{number}", VALUE) for number in range(16)))
+        await asyncio.gather(*(client.put(f"key{number}", VALUE) for number in range(16)))
 
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("lists", [1, 24])
-async def test_small_calls_of_grpcio_overtake_large_responses(virtual_cluster, lists):
-    """etcd takes 1.1 s for a small call beside one list of 24 MB at 16 Mbit/s."""
+async def test_small_calls_overtake_large_responses(virtual_cluster, monkeypatch, lists):
+    """The client's windows are as large as grpcio's grow. Beside one such list, etcd takes 1.1 s for a small call."""
+    monkeypatch.setattr(grpc, "STREAM_WINDOW_BYTES", 32 * MB)
     await fill(virtual_cluster, 24 // lists)
     loop, waits_s = asyncio.get_running_loop(), []
-    options = [("grpc.max_receive_message_length", -1), ("grpc.http2.lookahead_bytes", 32 * MB)]
-    async with (
-        slow_link(virtual_cluster.endpoint(1), 2 * MB).listening() as endpoint,
-        grpc.aio.insecure_channel(endpoint, options) as channel,
-    ):
-        lease_id = (await call_rpc(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=5))).ID
-        renewals = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")()
-        request = rpc.RangeRequest(key=b"large/", range_end=b"large0")
-        listing = asyncio.gather(*(call_rpc(channel, "KV/Range", request) for _ in range(lists)))
-        while not listing.done():
-            started_at = loop.time()
-            await renewals.write(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
-            await call_rpc(channel, "KV/Range", rpc.RangeRequest(key=b"small"))
-            assert rpc.LeaseKeepAliveResponse.FromString(await renewals.read()).TTL == 5
-            waits_s.append(loop.time() - started_at)
-            await asyncio.sleep(0.5)
-        assert sum(len(response.kvs) for response in await listing) == 24
+    async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, pipelined=False) as (client, _):
+        async with client.lease(ttl=5):
+            listing = asyncio.gather(*(client.get("large/", prefix=True) for _ in range(lists)))
+            while not listing.done():
+                started_at = loop.time()
+                await client.get("small")
+                waits_s.append(loop.time() - started_at)
+                await asyncio.sleep(0.5)
+        assert sum(len(result.kvs) for result in await listing) == 24
     assert max(waits_s) < 1.1

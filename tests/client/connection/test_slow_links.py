@@ -1,6 +1,7 @@
 """Large messages on a slow link are sent once, and small calls beside them do not wait for them."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -140,8 +141,10 @@ async def test_small_calls_overtake_large_responses(virtual_cluster, monkeypatch
     monkeypatch.setattr(grpc, "STREAM_WINDOW_BYTES", 32 * MB)
     await fill(virtual_cluster, 24 // lists)
     loop, waits_s = asyncio.get_running_loop(), []
-    async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, pipelined=False) as (client, _):
+    async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, pipelined=False) as (client, proxies):
         async with client.lease(ttl=5):
+            for connection in proxies[0].connections:  # or the link itself would queue megabytes
+                connection.listener.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)
             listing = asyncio.gather(*(client.get("large/", prefix=True) for _ in range(lists)))
             while not listing.done():
                 started_at = loop.time()

@@ -144,10 +144,10 @@ def test_name_is_resolved_again_for_each_connection(connect, server, dns):
 def test_hanging_lookups_delay_neither_another_name_nor_a_name_that_is_known(server, dns, monkeypatch):
     resolve, has_ended, hanging = socket.getaddrinfo, threading.Event(), {"lost.test"}
 
-    def resolve_or_hang(host, *arguments):
+    def resolve_or_hang(host, *arguments, **options):
         if host in hanging:
             has_ended.wait()
-        return resolve(host, *arguments)
+        return resolve(host, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve_or_hang)
     dns.append(server.port)

@@ -6,11 +6,11 @@ The blocking client runs these methods without an event loop, so they may await 
 # ruff: noqa: SLF001  # a transaction is part of its client
 
 import inspect
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from os import PathLike
-from typing import Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from kvclient._connection import calls
 from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
@@ -18,6 +18,7 @@ from kvclient._connection.clock import monotonic
 from kvclient._connection.context import ClientContext, remaining_s
 from kvclient._connection.credentials import Credentials
 from kvclient._connection.manager import ConnectionManager, Dispatcher
+from kvclient._connection.retry import validate_timeout
 from kvclient._connection.session.pending import PendingCall
 from kvclient._connection.session.pipeline import StreamUnsupported
 from kvclient.api.auth import AsyncAuth
@@ -48,6 +49,7 @@ from kvclient.model.values import (
     decode_kv,
     decode_range,
     decode_txn,
+    decode_value,
     encode_value,
     has_one_encoding,
     holds_value,
@@ -70,6 +72,18 @@ W = TypeVar("W")
 def _check_revision(revision: int) -> None:
     if revision < 0:  # the server would take it to mean "now"
         raise ValueError(f"a revision is positive, or 0 for the latest, not {revision}; history() lists earlier values")
+
+
+class LocalReads(Protocol):
+    """Answers linearizable reads without a call where it can. An embedded store gives one to its clients."""
+
+    def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:
+        """Return what `read` would for one key, if that is known at once, and otherwise False."""
+
+    async def read(
+        self, keys: Sequence[bytes], ask_node: Callable[[], Awaitable[list[KeyValue | None]]]
+    ) -> list[KeyValue | None]:
+        """Return the pairs of `keys` at one revision, as `ask_node` would."""
 
 
 class AsyncClient(Generic[V]):
@@ -147,6 +161,7 @@ class AsyncClient(Generic[V]):
         """What is added to every key: empty, except in a `namespace`."""
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._dispatcher: Dispatcher = self._connections
+        self._local_reads: LocalReads | None = None
 
     @overload
     @classmethod
@@ -306,9 +321,30 @@ class AsyncClient(Generic[V]):
         if revision != 0 or serializable:
             revision, timeout = await self._resolve(revision, timeout)
             kv = await self._run(calls.get(key, revision=revision, serializable=serializable), timeout)
-        else:
+        elif self._local_reads is None:
             kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
-        return None if kv is None else decode_kv(self._values, calls.strip_namespace(kv, self.prefix))
+        elif (known := self._try_get(key, timeout)) is not False:
+            kv = known
+        else:
+            (kv,) = await self._local_reads.read([key], partial(self._get_from_node, key, timeout))
+        return self._decode(kv)
+
+    def _try_get(self, stored_key: bytes, timeout: Duration | None) -> KeyValue | Literal[False] | None:
+        """Return the result of a plain get if it is known at once, and otherwise False."""
+        if timeout is not None:
+            validate_timeout(timeout)
+        return False if self._local_reads is None else self._local_reads.try_get(stored_key)
+
+    async def _get_from_node(self, stored_key: bytes, timeout: Duration | None) -> list[KeyValue | None]:
+        return [await self._dispatcher.run_pipelined(PendingCall.get(stored_key), timeout)]
+
+    def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
+        """Remove the namespace from a stored pair, and decode its value."""
+        if kv is None or (self._values is BYTES and not self.prefix):
+            return kv  # type: ignore[return-value]  # the values are bytes
+        key = kv.key.removeprefix(self.prefix)
+        value = decode_value(self._values, key, kv.value)
+        return KeyValue(key, value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
     async def get_many(
         self, keys: Iterable[Text], *, revision: Moment = 0, serializable: bool = False, timeout: Duration | None = None
@@ -320,15 +356,26 @@ class AsyncClient(Generic[V]):
         if isinstance(keys, str | bytes):
             raise TypeError(f"keys must be a collection of keys, not the single key {keys!r}")
         revision, timeout = await self._resolve(revision, timeout)
-        stored_keys, kvs = [self._key(key) for key in keys], []
+        stored_keys = [self._key(key) for key in keys]
         deadline = monotonic() + self._context.timeout_or_default(timeout)
+        ask_node = partial(self._get_many_from_node, stored_keys, revision, deadline, serializable=serializable)
+        if self._local_reads is None or revision or serializable:
+            kvs = await ask_node()
+        else:
+            kvs = await self._local_reads.read(stored_keys, ask_node)
+        return [self._decode(kv) for kv in kvs]
+
+    async def _get_many_from_node(
+        self, stored_keys: list[bytes], revision: int, deadline: float, *, serializable: bool
+    ) -> list[KeyValue | None]:
+        kvs: list[KeyValue | None] = []
         for start in range(0, len(stored_keys), calls.TXN_OPERATIONS_MAX):
             batch = stored_keys[start : start + calls.TXN_OPERATIONS_MAX]
-            call = calls.get_many(batch, self.prefix, revision=revision, serializable=serializable)
+            call = calls.get_many(batch, revision=revision, serializable=serializable)
             result = await self._run(call, remaining_s(deadline, monotonic()))
             revision = revision or result.revision
             kvs += [next(iter(read), None) for read in result.results if isinstance(read, RangeResult)]
-        return [None if kv is None else decode_kv(self._values, kv) for kv in kvs]
+        return kvs
 
     async def range(
         self,

@@ -6,6 +6,7 @@ from typing import Any
 
 from kvclient import AsyncClient, Client
 
+from kvstore.embedded.local_reads import EmbeddedReads
 from kvstore.embedded.node import EmbeddedNode
 
 
@@ -16,11 +17,13 @@ class EmbeddedClient(Client):
         super().__init__(node.endpoint, **options)
         self._node = node
         self._inner._context.check_connection = node.check_connection  # noqa: SLF001
+        self._reads = _read_locally(self._inner, node, is_async=False)
         # Namespaces, watches and leases refer to the dispatcher, not to the client.
         weakref.finalize(self._dispatcher, node.release).atexit = False
 
     def close(self) -> None:
         """Close the client. If it was the last user of the node, wait until the node has stopped."""
+        self._reads.close()
         try:
             super().close()
         finally:
@@ -34,13 +37,22 @@ class EmbeddedAsyncClient(AsyncClient):
         super().__init__(node.endpoint, **options)
         self._node = node
         self._context.check_connection = node.check_connection
+        self._reads = _read_locally(self, node, is_async=True)
         # Watches and leases refer to the connections, not to the client.
         weakref.finalize(self._connections, node.release).atexit = False
 
     async def close(self) -> None:
         """Close the client. If it was the last user of the node, wait until the node has stopped."""
+        self._reads.close()
         try:
             await super().close()
         finally:
             self._node.release()
         await asyncio.to_thread(self._node.close)
+
+
+def _read_locally(client: AsyncClient[Any], node: EmbeddedNode, *, is_async: bool) -> EmbeddedReads:
+    reads = EmbeddedReads(node, is_async=is_async)
+    if not client._context.credentials.user:  # noqa: SLF001  # only the node can judge a password
+        client._local_reads = reads  # noqa: SLF001
+    return reads

@@ -40,9 +40,10 @@ from kvstore.system.owners import (
     hold_directory,
     remove_unused_lock,
 )
-from kvstore.system.platform import fsync, monotonic_clock, peer_user_id
+from kvstore.system.platform import fsync, monotonic_clock, peer_process_id, peer_user_id
 from kvstore.system.processes import KV_SERVER, Process, wait_until
 from kvstore.system.release import RELEASE
+from kvstore.system.row_table import RowTableReader, open_table, table_name
 from kvstore.system.safe_paths import check_own, open_own, resolve_directory
 from kvstore.system.sqlite import APPLICATION_ID
 
@@ -92,7 +93,9 @@ class EmbeddedNode:
         self._created: list[Path] = []  # the directories that this user created, outermost first
         self._had_lock_file = True
         self._previous_config = b""
+        self._pid = 0  # of the node that last accepted a connection; 0 if it is in another container
         self.endpoint = ""
+        self.state_db = self._directory / "state.db"
 
     def __enter__(self) -> Self:
         with ExitStack() as on_failure, self._reporting_os_errors():
@@ -153,6 +156,11 @@ class EmbeddedNode:
         _check_peer(sock)
         if self._is_released or self._is_deleted():
             raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
+        self._pid = peer_process_id(sock)
+
+    def open_row_table(self) -> RowTableReader | None:
+        """Return the table that the node publishes for local reads, if any."""
+        return None if self._identity is None else open_table(self._pid, table_name(self._identity))
 
     def resume_after_fork(self) -> None:
         """Supervise the node from a forked child, which shares its parent's ownership but not its children."""
@@ -310,6 +318,7 @@ class EmbeddedNode:
             if sock.connect_ex(self.endpoint.removeprefix("unix://")):
                 return False
             _check_peer(sock)
+            self._pid = peer_process_id(sock)
             return True
 
     def _try_to_take_turn(self, turn: ExitStack) -> bool:

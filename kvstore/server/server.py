@@ -84,6 +84,7 @@ from kvstore.server.memory import process_memory
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
 from kvstore.server.peer_list import standard_client_ports
+from kvstore.server.row_publisher import RowPublisher
 from kvstore.server.serving import NodeFacts, StartStep, bind_client_ports, reporting_bind_errors, serving_state
 from kvstore.server.settings import Remedy
 from kvstore.server.startup import STRAGGLER_WAIT_S, ClusterMismatch, Startup, membership_error, refusal_to_start_empty
@@ -147,6 +148,7 @@ class Server(PeerHandler):
         self._cleanup.callback(self._audit.close)
         self._node: Node | None = None
         self._node_task: asyncio.Task[None] | None = None
+        self._row_publisher: RowPublisher | None = None
         self._metrics = CollectorRegistry()
         ProcessCollector(registry=self._metrics)
         self._tls = NodeTls(config)
@@ -293,6 +295,9 @@ class Server(PeerHandler):
         await self._expire_overdue_leases(replica)
         await self._finalize_upgrade_if_alone(node)
         frontend.add_methods(methods)
+        if config.embedded_socket is not None:
+            self._row_publisher = RowPublisher(node, log.directory.path)
+            self._run_until_stop(self._row_publisher.run(), name="row table")
         self._set_start_step(None)
         self._start_maintenance(node, log)
         # An operator may have left a new root password in the data directory while the node was stopped.
@@ -352,7 +357,10 @@ class Server(PeerHandler):
                 has_leader=status.leader is not None,
                 health=node.health,
             )
-        self._frontend.set_state(serving_state(facts))
+        state = serving_state(facts)
+        if self._row_publisher is not None:
+            self._row_publisher.set_serving(is_serving=state.refusal is None and not state.refuses_grpc)
+        self._frontend.set_state(state)
 
     # Start-up and background tasks
 

@@ -13,7 +13,7 @@ database meanwhile.
 """
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -115,6 +115,7 @@ class Store:
         self._is_applying = False
         self.is_slot_partly_applied = False
         self.history_version = 0
+        self._row_observer: Callable[[bytes, int], None] | None = None
         self.load_database(connection)
 
     def _load(self, index: KeyIndex | None) -> None:
@@ -122,6 +123,7 @@ class Store:
         progress = read_progress(self._connection)
         self._hash = StateHash(bytes.fromhex(progress.state_hash))
         self._rows = HistoryTable(self._connection, self._hash, next_row_id=progress.next_row_id)
+        self._rows.observer = self._row_observer
         if index is None:
             index = load_key_index(self._rows.all_keys_and_headers())
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
@@ -216,6 +218,10 @@ class Store:
         return self._keyspace.put_count
 
     # Applying slots
+
+    def observe_rows(self, observer: Callable[[bytes, int], None]) -> None:
+        """Call `observer`, in place of any earlier one, with the key and id of each new row before it can be read."""
+        self._row_observer = self._rows.observer = observer
 
     def begin_applying(self) -> None:
         """Prepare for calls of `apply`, opening an SQLite transaction if none is open."""

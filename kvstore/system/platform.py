@@ -102,6 +102,13 @@ def peer_user_id(sock: socket.socket) -> int:
     return int.from_bytes(sock.getsockopt(*option)[4:8], sys.byteorder)  # the second field on both systems
 
 
+def peer_process_id(sock: socket.socket) -> int:
+    """Return the id of the process that listens at the other end of a Unix socket, or 0 if the system does not tell."""
+    if not hasattr(socket, "SO_PEERCRED"):
+        return 0
+    return int.from_bytes(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], sys.byteorder)
+
+
 def raise_open_file_limit() -> int:
     """Raise the limit on open files as far as the system allows, and return it."""
     soft, hard = (1 << 20 if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))

@@ -101,10 +101,10 @@ def get(key: Text, *, revision: int = 0, serializable: bool = False) -> Call[Key
     return _range_call(request, parse_get)
 
 
-def get_many(keys: list[bytes], namespace: bytes, *, revision: int, serializable: bool) -> Call[TxnResult]:
+def get_many(keys: list[bytes], *, revision: int, serializable: bool) -> Call[TxnResult]:
     reads = (rpc.RangeRequest(key=key, revision=revision, serializable=serializable) for key in keys)
     request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
-    parse = partial(_parse_txn, namespace)
+    parse = partial(_parse_txn, b"")
     return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True, needs_leader=not serializable)
 
 

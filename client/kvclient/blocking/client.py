@@ -295,9 +295,14 @@ class Client(Blocking[AsyncClient[V]]):
             Compacted: If `revision` has been compacted.
             FutureRevision: If `revision` is newer than the current revision.
         """
+        inner = self._inner
+        is_plain = not (prefix or revision != 0 or serializable or options)
+        # Running a coroutine would take longer than all the rest of a local read.
+        if is_plain and (kv := inner._try_get(inner._key(key), timeout)) is not False:
+            return inner._decode(kv)
         return run_inline(
             partial(
-                self._inner.get,
+                inner.get,
                 key,
                 prefix=prefix,
                 revision=revision,

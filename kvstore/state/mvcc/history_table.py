@@ -12,7 +12,7 @@ Keys, headers and records are verified whenever they are read: a wrong or missin
 
 import sqlite3
 import struct
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import chain, islice, repeat
@@ -24,6 +24,7 @@ from xxhash import xxh3_64_digest
 
 from kvstore.state.database.tables import META, read_meta_value
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.mvcc.encoding import value_of
 from kvstore.state.state_hash import StateHash
 
 KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old revision jumps back at once
@@ -109,6 +110,7 @@ _STAMP_MATCHES = (
     f" stamp_checksum = (time_ms + (author & 0xffffffff) * {_AUTHOR_FACTOR}) % {_STAMP_MODULUS}"
 )
 _BY_ID = "FROM revisions t WHERE id = ?"
+_CHANGE_BY_ID = f"{_CHANGES} {_BY_ID}"
 _BY_IDS = "FROM json_each(?) j CROSS JOIN revisions t ON t.id = j.value"
 _BETWEEN = "FROM revisions t WHERE id >= ? AND id < ? ORDER BY id"
 _VALUES = f"({', '.join('?' * _WIDTH)})"
@@ -137,9 +139,14 @@ class _Cache:
 
 
 class HistoryTable:
-    """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once."""
+    """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once.
+
+    Attributes:
+        observer: Called with the key and the id of each new row, before anything can read the row.
+    """
 
     def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, *, next_row_id: int) -> None:
+        self.observer: Callable[[bytes, int], None] | None = None
         self._hash = state_hash
         self.next_row_id = next_row_id
         self._connection = connection
@@ -167,6 +174,8 @@ class HistoryTable:
     def append(self, key: bytes, header: tuple[int, ...], record: bytes) -> bytes:
         """Buffer and hash a row, and return its packed header. `header` has the fields of `RowHeader`."""
         row, packed, pending = header[0], _pack(*header), self._pending
+        if self.observer is not None:
+            self.observer(key, row)
         checksum = xxh3_64_digest(record, row)
         self._hash.add_rows(checksum)
         pending += header[:7]  # the id and `_SQL_FIELDS`
@@ -184,6 +193,9 @@ class HistoryTable:
         `fields` has one sequence for each field of `RowHeader`, with that field's value for every row.
         """
         rows, packed = fields[0], list(map(_pack, *fields))
+        if self.observer is not None:
+            for key, row in zip(keys, rows, strict=True):
+                self.observer(key, row)
         record_checksums = list(map(xxh3_64_digest, records, rows))
         self._hash.add_rows(b"".join(record_checksums))
         checksums = map(crc32, keys, map(crc32, packed, rows)), record_checksums
@@ -324,6 +336,19 @@ class HistoryTable:
                 count, last = count + len(rows), rows[-1]
                 yield keys, headers
         check_row_count(self._connection, count=count, last=last, next_row_id=self.next_row_id)
+
+
+def try_read_row(connection: sqlite3.Connection, row: int) -> tuple[bytes, RowHeader, bytes] | None:
+    """Return a row's key, header and value, or None if it is missing or fails a checksum. May raise `sqlite3.Error`."""
+    for _, header_checksum, packed, key, record_checksum, record in connection.execute(
+        _CHANGE_BY_ID, (row,)
+    ).fetchall():
+        if not type(packed) is type(key) is type(record) is bytes:
+            return None
+        if crc32(key, crc32(packed, row)) == header_checksum and xxh3_64_digest(record, row) == record_checksum:
+            header = make_header(_unpack(packed))
+            return key, header, value_of(record, header.value_length)
+    return None
 
 
 def expected_row_count(connection: sqlite3.Connection, *, next_row_id: int) -> int:

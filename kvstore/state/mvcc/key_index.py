@@ -106,6 +106,17 @@ class KeyIndex:
         """Return the key's packed header, which may be a tombstone, or None if it has no rows."""
         return self._shards[hash(key) % _SHARDS].get(key)
 
+    @property
+    def key_count_with_deleted(self) -> int:
+        """The number of keys that have rows."""
+        return len(self._live) + len(self._deleted)
+
+    def newest_rows(self) -> Iterator[tuple[bytes, int]]:
+        """Yield each key with the id of its newest row, in no order. Changes that are made meanwhile may be missed."""
+        for shard in self._shards:
+            for key, header in shard.copy().items():
+                yield key, int.from_bytes(header[_ROW])
+
     def value_length(self, key: bytes) -> int:
         """Return the length of the key's newest value, or 0 if the key is absent or deleted."""
         header = self.get(key)

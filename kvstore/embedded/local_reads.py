@@ -1,0 +1,260 @@
+"""Linearizable gets without a call to the node of an embedded store.
+
+The node publishes a table with a cell for each key, which holds the id of the key's newest row
+(`kvstore.system.row_table`). A client keeps *entries*: a key's pair, together with the value that its cell had before
+the pair was read, from `state.db` or from the node. A read collects entries, tests the table's lock, and then compares
+their cells again. If the lock is held and no cell has changed, it returns the pairs. Otherwise it asks the node.
+
+Why this is linearizable
+------------------------
+Let a write take effect when the node has applied its whole transaction, which is before anyone can see it, and a local
+read at its test of the lock.
+
+1. *While the lock is held, writes take effect only in this node.* The node takes the lock as the only member, after a
+   linearizable read, and releases it before it sends anything to a second one. It is a POSIX lock, which the kernel
+   releases before the lock on the directory, so no successor of any release has started while it is held. A table is
+   never published again once its lock was released. The node also releases it when it stops serving, and before it
+   acknowledges that authentication is on.
+2. *The node changes a key's cell before a write of the key takes effect,* and a cell never returns to an earlier value.
+3. *An entry's pair has taken effect, and is at least as new as the row in its cell.* `state.db` holds only whole
+   transactions. The row's slot was decided before the node was asked, so the node's answer includes it. An empty cell
+   means that the key has no row.
+
+The pairs had taken effect before the test (3). The cells were unchanged after it, so no later write of these keys had
+(1, 2). All the pairs were therefore current at the test, which also rules out half a transaction. As with the node, a
+write that has not returned yet is concurrent, even if it is the same client's.
+
+No clock is part of this. The table's deadline only sends more reads to the node: a frozen node expires no leases, and
+its users must not go on seeing their keys. A dead node holds no lock, and the users' supervision restarts it.
+
+Memory order: cells are aligned words, which are loaded and stored whole. CPython releases and retakes the GIL around a
+system call, which orders the accesses before it with those after it, on ARM too. Whatever reveals a write (a response,
+an event, a row in the file) or a new table passes through a system call that the node makes after storing the cells.
+The reader's test of the lock is a system call between learning of that and loading the cells for the comparison.
+
+Why reading `state.db` is safe
+------------------------------
+The client opens it as `immutable`, so SQLite takes no lock, maps nothing and ignores the WAL. A reader thus cannot hold
+up, run or recover a checkpoint, wherever it is frozen, and has no lock to lose by a fork or a close. In turn it may see
+stale or torn pages. But it asks only for a row by its id, rows never change, and their checksums cover the id: it gets
+the right row or none. SQLite defers closing the file while another connection of the process has locks on it.
+"""
+
+import asyncio
+import math
+import os
+import sqlite3
+import sys
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+from kvclient._connection import process
+from kvclient._connection.calls import TXN_OPERATIONS_MAX
+from kvclient.model.results import KeyValue
+
+from kvstore.embedded.node import EmbeddedNode
+from kvstore.state.limits import RESPONSE_BYTES_MAX
+from kvstore.state.mvcc.history_table import try_read_row
+from kvstore.system.platform import monotonic_clock
+from kvstore.system.row_table import ROW_MASK, RowTableReader
+
+CACHE_BYTES_MAX: Final = 32 << 20
+_ENTRY_BYTES: Final = 500  # the memory of an entry apart from its key and value
+# The node decides about longer keys and larger results, because they may exceed one of its limits.
+_KEY_BYTES_MAX: Final = 1024
+_RESULT_BYTES_MAX: Final = RESPONSE_BYTES_MAX // 2
+_SEARCH_INTERVAL_S: Final = 0.05  # between two searches for a table
+_KEYS_PER_PAUSE: Final = 100  # a task or greenlet that keeps reading must let the others run
+
+_new_reentrant_lock = process.unpatched_by_gevent("_thread", "RLock")
+# Held while a cache changes or SQLite runs, so that a forked child inherits none of SQLite's own locks.
+_lock = _new_reentrant_lock()
+
+
+class _Entry(NamedTuple):
+    cell_index: int
+    cell: int
+    kv: KeyValue | None
+
+
+def _is_local_key(key: bytes) -> bool:
+    return 0 < len(key) <= _KEY_BYTES_MAX
+
+
+def _size_bytes(key: bytes, entry: _Entry) -> int:
+    return _ENTRY_BYTES + len(key) + (0 if entry.kv is None else len(entry.kv.value))
+
+
+class _Rows:
+    """Reads rows from the main file of `state.db`."""
+
+    def __init__(self, state_db: Path) -> None:
+        self._uri = f"{state_db.as_uri()}?immutable=1&mode=ro"
+        self._connection: sqlite3.Connection | None = None
+        self._end = 0  # the connection's cached pages predate the rows from this id on
+
+    def read(self, row: int, *, checkpointed_end: int) -> KeyValue | None:
+        """Return a row as a pair, which has version 0 for a tombstone, or None if it is missing or damaged."""
+        if row >= checkpointed_end:
+            return None
+        with _lock:
+            try:
+                if self._connection is None or row >= self._end:
+                    self.close()
+                    self._connection = sqlite3.connect(self._uri, uri=True, check_same_thread=False)
+                    self._connection.execute("PRAGMA mmap_size = 0")  # some builds map the file by default
+                    self._end = checkpointed_end
+                found = try_read_row(self._connection, row)
+            except (sqlite3.Error, UnicodeDecodeError):
+                found = None
+            if found is None:
+                self.close()  # its cached pages may be the cause
+                return None
+        key, header, value = found
+        return KeyValue(key, value, header.create_revision, header.revision, header.version, header.lease)
+
+    def close(self) -> None:
+        """Close the connection. This takes no lock, because a finalizer calls it."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+
+class _Cache:
+    """The entries that belong to one table. The oldest are evicted beyond `CACHE_BYTES_MAX`."""
+
+    def __init__(self, table: RowTableReader, state_db: Path) -> None:
+        self.table = table
+        self.entries: OrderedDict[bytes, _Entry] = OrderedDict()
+        self._size_bytes = 0
+        self._rows = _Rows(state_db)
+        table.resources.callback(self._rows.close)
+
+    def load(self, key: bytes) -> _Entry | None:
+        """Return an entry whose cell was unchanged a moment ago, or None if only the node has the pair."""
+        entry = self.entries.get(key)
+        if entry is not None and self.table.words[entry.cell_index] == entry.cell:
+            return entry
+        if not _is_local_key(key):
+            return None
+        index, cell = self.table.find_cell(key)
+        kv = None
+        if cell:
+            kv = self._rows.read(cell & ROW_MASK, checkpointed_end=self.table.checkpointed_end)
+            if kv is None or kv.key != key:
+                return None
+        entry = _Entry(index, cell, kv if kv is not None and kv.version else None)
+        self.add(key, entry)
+        return entry
+
+    def add(self, key: bytes, entry: _Entry) -> None:
+        with _lock:
+            if (old := self.entries.pop(key, None)) is not None:
+                self._size_bytes -= _size_bytes(key, old)
+            self._size_bytes += _size_bytes(key, entry)
+            self.entries[key] = entry
+            while self._size_bytes > CACHE_BYTES_MAX and self.entries:
+                self._size_bytes -= _size_bytes(*self.entries.popitem(last=False))
+
+
+class EmbeddedReads:
+    """Implements `kvclient.async_client.LocalReads`, which documents the methods. Thread-safe."""
+
+    def __init__(self, node: EmbeddedNode, *, is_async: bool) -> None:
+        self._node = node
+        self._is_async = is_async
+        self._cache: _Cache | None = None
+        self._search_at = -math.inf
+        self._is_closed = False
+        self._keys_until_pause = _KEYS_PER_PAUSE
+        process.objects_to_reset_after_fork.add(self)
+
+    def reset_after_fork(self) -> object:
+        """Forget the table, whose descriptors a daemon is about to close."""
+        inherited, self._cache, self._search_at = self._cache, None, -math.inf
+        return inherited
+
+    def close(self) -> None:
+        """Leave all further reads to the client, which refuses them."""
+        self._is_closed, self._cache = True, None
+
+    def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:  # noqa: D102
+        cache = self._cache
+        self._keys_until_pause -= 1
+        if cache is None or self._keys_until_pause < 0 or (entry := cache.load(key)) is None:
+            return False
+        index, cell, kv = entry
+        return kv if cache.table.is_valid() and cache.table.words[index] == cell else False
+
+    async def read(  # noqa: D102
+        self, keys: Sequence[bytes], ask_node: Callable[[], Awaitable[list[KeyValue | None]]]
+    ) -> list[KeyValue | None]:
+        cache = self._current_cache()
+        if cache is None or not all(map(_is_local_key, keys)):
+            return await ask_node()
+        table = cache.table
+        entries = await self._load_all(cache, keys)
+        if entries is not None and table.is_valid() and all(table.words[index] == cell for index, cell, _ in entries):
+            return [entry.kv for entry in entries]
+        cells = [table.find_cell(key) for key in keys]
+        kvs = await ask_node()
+        for key, (index, cell), kv in zip(keys, cells, kvs, strict=True):
+            cache.add(key, _Entry(index, cell, kv))
+        return kvs
+
+    async def _load_all(self, cache: _Cache, keys: Sequence[bytes]) -> list[_Entry] | None:
+        """Return an entry for each key, or None if the node must answer."""
+        if min(len(keys), TXN_OPERATIONS_MAX) > cache.table.txn_operations_max:
+            return None
+        entries, size_bytes = [], 0
+        for key in keys:
+            self._keys_until_pause -= 1
+            if self._keys_until_pause < 0:
+                self._keys_until_pause = _KEYS_PER_PAUSE
+                await self._pause()
+            if (entry := cache.load(key)) is None:
+                return None
+            size_bytes += _size_bytes(key, entry)
+            if size_bytes > _RESULT_BYTES_MAX:
+                return None
+            entries.append(entry)
+        return entries
+
+    async def _pause(self) -> None:
+        if self._is_async:
+            await asyncio.sleep(0)
+        elif process.uses_gevent():
+            sys.modules["gevent"].sleep(0)
+
+    def _current_cache(self) -> _Cache | None:
+        """Return the cache of the table that the node publishes now, if any."""
+        process.reset_clients_if_forked()
+        cache = self._cache
+        if cache is None or not cache.table.is_published():
+            cache = self._cache = self._search()
+        if self._is_closed:  # perhaps meanwhile, by another thread
+            cache = self._cache = None
+        return cache
+
+    def _search(self) -> _Cache | None:
+        if monotonic_clock() < self._search_at:
+            return None
+        table = self._node.open_row_table()
+        if table is None:
+            self._search_at = monotonic_clock() + _SEARCH_INTERVAL_S
+            return None
+        return _Cache(table, self._node.state_db)
+
+
+def _after_fork_in_child() -> None:
+    global _lock  # noqa: PLW0603
+    _lock = _new_reentrant_lock()
+
+
+os.register_at_fork(
+    before=lambda: _lock.acquire(),  # noqa: PLW0108  # a child replaces the lock
+    after_in_parent=lambda: _lock.release(),  # noqa: PLW0108
+    after_in_child=_after_fork_in_child,
+)

@@ -1,0 +1,118 @@
+"""The node's part in local reads: it publishes a row table for as long as its users may read without asking it.
+
+`kvstore.embedded.local_reads` has the argument that relies on this.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from kvstore.api.errors import ApiError
+from kvstore.peers.snapshot.send import between_iterations
+from kvstore.server.node import Node
+from kvstore.system.platform import monotonic_clock
+from kvstore.system.row_table import RowTableWriter, table_name
+
+logger = logging.getLogger(__name__)
+
+VALID_S: Final = 0.5
+"""How long users go on reading after the node has last shown that it works."""
+
+_INTERVAL_S: Final = 0.1
+_INTERVALS_PER_CHECKPOINT: Final = 10  # while writes keep coming
+_KEYS_PER_STEP: Final = 256
+
+
+class RowPublisher:
+    """Keeps a row table up to date with an embedded node's store."""
+
+    def __init__(self, node: Node, directory: Path) -> None:
+        self._node = node
+        self._store = node.store
+        self._table_name = table_name(directory.stat())
+        self._table: RowTableWriter | None = None
+        self._is_serving = False
+        self._checkpointed_end = 0
+        node.membership_listeners.add(self._withdraw)  # before anything is sent to a new member
+        node.add_apply_listener(self._on_applied)  # before any response
+
+    def set_serving(self, *, is_serving: bool) -> None:
+        """Report whether the node accepts calls."""
+        self._is_serving = is_serving
+        if not is_serving:
+            self._withdraw()
+
+    def _on_applied(self) -> None:
+        if self._store.auth.is_enabled:
+            self._withdraw()
+
+    def _withdraw(self) -> None:
+        if self._table is not None:
+            self._table.withdraw()
+
+    def _may_publish(self) -> bool:
+        configurations = [self._node.configuration(), *(e.configuration for e in self._node.replica.configurations())]
+        is_alone = all(len(configuration.members) == 1 for configuration in configurations)
+        return is_alone and self._is_serving and not self._store.auth.is_enabled
+
+    async def run(self) -> None:
+        """Run until cancelled, or until a table cannot be created."""
+        previous_end = self._rows_end()
+        try:
+            for interval in count():
+                if self._may_publish():
+                    if self._table is None or self._table.is_withdrawn:
+                        if (table := self._create_table()) is None:
+                            return
+                        await self._fill(table)
+                    # Users read only the database's main file. Bring the rows there once the writes pause.
+                    is_due = self._rows_end() == previous_end or interval % _INTERVALS_PER_CHECKPOINT == 0
+                    previous_end = self._rows_end()
+                    if is_due and self._checkpointed_end < previous_end:
+                        await between_iterations(self._node.post, self._checkpoint)
+                    await self._publish()
+                await asyncio.sleep(_INTERVAL_S)
+        finally:
+            self._withdraw()
+
+    def _rows_end(self) -> int:
+        return self._store.key_change_count + 1
+
+    def _create_table(self) -> RowTableWriter | None:
+        try:
+            self._table = RowTableWriter(
+                self._table_name,
+                key_count=self._store.key_index.key_count_with_deleted,
+                txn_operations_max=self._node.limits.txn_operations_max,
+            )
+        except OSError as error:
+            logger.info("cannot share memory with the store's users; all reads come here", extra={"reason": error})
+            return None
+        self._store.observe_rows(self._table.add_row)
+        return self._table
+
+    async def _fill(self, table: RowTableWriter) -> None:
+        """Add the keys that were written before the table existed, while the node goes on serving."""
+        for number, (key, row) in enumerate(self._store.key_index.newest_rows(), start=1):
+            table.add_row(key, row)
+            if number % _KEYS_PER_STEP == 0:
+                if table.is_withdrawn:
+                    return
+                await asyncio.sleep(0)
+
+    def _checkpoint(self, _now: float) -> None:
+        is_impaired = self._node.replica.is_quarantined or self._node.health.impairments  # its disk may be nearly full
+        if not is_impaired and not self._store.is_slot_partly_applied:
+            self._store.checkpoint()
+            self._checkpointed_end = self._rows_end()
+
+    async def _publish(self) -> None:
+        """Let users read, once a linearizable read has shown that the node leads, works and has applied its log."""
+        assert self._table is not None
+        valid_until = monotonic_clock() + VALID_S
+        with suppress(ApiError):
+            await self._node.wait_for_read_index()
+            self._table.publish(valid_until=valid_until, checkpointed_end=self._checkpointed_end)

@@ -1,0 +1,202 @@
+"""A hash table in shared memory, in which an embedded node publishes the id of each key's newest row.
+
+`kvstore.embedded.local_reads` says how its users read through it, and why that is linearizable.
+
+The table is a header and *cells*, all of them 64-bit words. A cell is 0, or holds a *tag* from a key's hash and a row
+id. A key's cell is the first one from its hash on that has its tag or is empty. Cells are never freed, so a key keeps
+its cell. The few keys that share one share the id of their newest row, and so a cell's value only grows.
+
+The memory is a sealed memfd, which users open through `/proc`. Unlike a file in the directory, it cannot be damaged,
+truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Other systems than Linux have no table.
+"""
+
+import ctypes
+import fcntl
+import mmap
+import os
+import secrets
+import struct
+import weakref
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from kvstore.system.platform import monotonic_clock
+from kvstore.system.release import RELEASE
+
+_SEED, _CELL_COUNT, _TXN_OPERATIONS_MAX, _CHECKPOINTED_END, _VALID_UNTIL_MS, _FIRST_CELL = range(6)
+_WORD_BYTES: Final = 8
+ROW_MASK: Final = (1 << 48) - 1
+_TAG_MASK: Final = 0xFFFF << 48
+_KEYS_MIN: Final = 1 << 14
+
+# Python lacks these names, and `os.memfd_create`, if it was built for an old C library.
+_CLOSE_ON_EXEC_AND_ALLOW_SEALING: Final = 3
+_F_ADD_SEALS: Final = 1033
+_F_SEAL_SHRINK: Final = 2
+
+# Linux's `struct flock` starts with the lock's type, and zeros mean the whole file. `os.lockf` would report a held lock
+# by an exception, which takes longer than all the rest of a read.
+_ANY_READ_LOCK: Final = struct.pack("h30x", fcntl.F_RDLCK)
+_WRITE_LOCK_TYPE: Final = struct.pack("h", fcntl.F_WRLCK)
+
+
+def table_name(directory: os.stat_result) -> str:
+    """Return the name of a store's table. It excludes other releases, whose tables and rows may have other formats."""
+    return f"kvstore-rows-{RELEASE}-{directory.st_dev}-{directory.st_ino}"
+
+
+def _find_cell(words: memoryview, key: bytes) -> tuple[int, int, int]:
+    """Return the index of a key's cell, the cell's value and the key's tag."""
+    digest = xxh3_64_intdigest(key, words[_SEED])
+    index, tag = _FIRST_CELL + digest % words[_CELL_COUNT], digest & _TAG_MASK
+    while (cell := words[index]) and cell & _TAG_MASK != tag:
+        index += 1
+    return index, cell, tag
+
+
+class RowTableWriter:
+    """The node's side of a table with room for twice `key_count` keys. Raises `OSError` if it cannot be created.
+
+    Attributes:
+        is_withdrawn: Whether users can no longer read through this table. That is final, and later calls do nothing.
+    """
+
+    def __init__(self, name: str, *, key_count: int, txn_operations_max: int) -> None:
+        self._free_cells = 2 * max(key_count, _KEYS_MIN)
+        cell_count = 2 * self._free_cells
+        # A search may run past the last cell instead of wrapping around. Pages that it does not reach take no memory.
+        size_bytes = (_FIRST_CELL + cell_count + self._free_cells) * _WORD_BYTES
+        with ExitStack() as resources:
+            self._fd = _create_memfd(name)
+            resources.callback(os.close, self._fd)
+            os.ftruncate(self._fd, size_bytes)
+            fcntl.fcntl(self._fd, _F_ADD_SEALS, _F_SEAL_SHRINK)
+            memory = resources.enter_context(mmap.mmap(self._fd, size_bytes))
+            self._words = resources.enter_context(memoryview(memory).cast("Q"))
+            self._resources = resources.pop_all()
+        self._words[_SEED] = secrets.randbits(64)  # so that nobody can choose keys that make searches long
+        self._words[_CELL_COUNT] = cell_count
+        self._words[_TXN_OPERATIONS_MAX] = min(txn_operations_max, ROW_MASK)
+        self.is_withdrawn = False
+
+    def add_row(self, key: bytes, row: int) -> None:
+        """Record a row of a key, unless its cell has a newer one. A table that is full is withdrawn instead."""
+        if not self._free_cells:
+            self.withdraw()
+            return
+        index, cell, tag = _find_cell(self._words, key)
+        if not cell:
+            self._free_cells -= 1
+        if tag | row > cell:
+            self._words[index] = tag | row
+
+    def publish(self, *, valid_until: float, checkpointed_end: int) -> None:
+        """Let users read through the table, which must have all keys.
+
+        Args:
+            valid_until: When they stop by themselves, on `monotonic_clock`.
+            checkpointed_end: The rows below this id are in the main file of `state.db`.
+        """
+        if not self.is_withdrawn:
+            self._words[_CHECKPOINTED_END] = checkpointed_end
+            self._words[_VALID_UNTIL_MS] = int(valid_until * 1000)
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def withdraw(self) -> None:
+        """Send the users to the node."""
+        if not self.is_withdrawn:
+            self.is_withdrawn, self._free_cells = True, 0
+            self._words[_VALID_UNTIL_MS] = 0
+            self._resources.close()  # which releases the lock
+
+
+def _create_memfd(name: str) -> int:
+    create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
+    if create is None:
+        raise OSError("this system has no memfd_create")
+    fd: int = create(name.encode(), _CLOSE_ON_EXEC_AND_ALLOW_SEALING)
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return fd
+
+
+class RowTableReader:
+    """A user's side of a published table. It takes ownership of `fd`. Raises `OSError` if the table is not published.
+
+    Attributes:
+        words: The table. Read a cell at the index that `find_cell` has returned.
+        resources: Closed once no thread uses this object, unless the program has closed all descriptors before. Their
+            numbers may then belong to other files.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self.resources = ExitStack()
+        self.resources.callback(os.close, fd)
+        # Nothing else uses the offset, so it can tell this descriptor from a later one, even of the same table.
+        offset = os.lseek(fd, secrets.randbits(60), os.SEEK_SET)
+        weakref.finalize(self, _close_if_own, self.resources, fd, offset).atexit = False
+        if not self.is_published():
+            raise OSError("the table is not published")
+        memory = self.resources.enter_context(mmap.mmap(fd, 0, access=mmap.ACCESS_READ))
+        self.words = self.resources.enter_context(memoryview(memory).cast("Q"))
+        self.txn_operations_max = self.words[_TXN_OPERATIONS_MAX]
+
+    @property
+    def checkpointed_end(self) -> int:
+        """The rows below this id are probably in the main file of `state.db`."""
+        return self.words[_CHECKPOINTED_END]
+
+    def find_cell(self, key: bytes) -> tuple[int, int]:
+        """Return the index and the value of a key's cell."""
+        return _find_cell(self.words, key)[:2]
+
+    def is_published(self) -> bool:
+        """Return whether the node lives, has published the table and has not withdrawn it. This takes no lock."""
+        try:
+            return fcntl.fcntl(self._fd, fcntl.F_GETLK, _ANY_READ_LOCK).startswith(_WRITE_LOCK_TYPE)
+        except OSError:  # the program has closed the descriptor
+            return False
+
+    def is_valid(self) -> bool:
+        """Return whether the table is published, and the node has recently been working."""
+        return self.is_published() and monotonic_clock() * 1000 < self.words[_VALID_UNTIL_MS]
+
+
+_abandoned: Final[list[ExitStack]] = []
+
+
+def _close_if_own(resources: ExitStack, fd: int, offset: int) -> None:
+    with suppress(OSError):
+        if os.lseek(fd, 0, os.SEEK_CUR) == offset:
+            resources.close()
+            return
+    _abandoned.append(resources)
+
+
+def open_table(pid: int, name: str) -> RowTableReader | None:
+    """Return the table that a process has published, or None if it has none or `/proc` does not show it."""
+    descriptors = f"/proc/{pid}/fd"
+    with suppress(OSError):
+        for number in os.listdir(descriptors):
+            with suppress(FileNotFoundError):  # closed meanwhile
+                if _is_table(f"{descriptors}/{number}", name):
+                    return _open_if_table(f"{descriptors}/{number}", name)
+    return None
+
+
+def _open_if_table(link: str, name: str) -> RowTableReader | None:
+    # The node may have reused the number, for example for `state.db`. Closing an ordinary descriptor of that file would
+    # drop this process's locks on it, which closing one with O_PATH does not.
+    handle = os.open(link, os.O_PATH)
+    try:
+        own_link = f"/proc/self/fd/{handle}"
+        return RowTableReader(os.open(own_link, os.O_RDONLY)) if _is_table(own_link, name) else None
+    finally:
+        os.close(handle)
+
+
+def _is_table(link: str, name: str) -> bool:
+    return os.readlink(link) == f"/memfd:{name} (deleted)"

@@ -67,7 +67,8 @@ def _run(
     result = report.describe_run(settings, benchmark.requires)
     with Harness(settings, scratch, shared, show_progress=show_progress) as harness:
         result["data"] = benchmark.measure(harness)
-    if settings.baseline and "etcd" not in benchmark.requires:  # a comparison with etcd had it as a third store
+    has_run_baseline = benchmark.alternates_with_baseline or "etcd" in benchmark.requires  # there as a third store
+    if settings.baseline and not has_run_baseline:
         with Harness(settings, scratch, shared, show_progress=show_progress, is_baseline=True) as harness:
             result["baseline_data"] = benchmark.measure(harness)
     return result

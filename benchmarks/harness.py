@@ -174,12 +174,14 @@ class Benchmark:
         summarize: Converts the raw data to table rows.
         requires: Programs and Python packages that must be installed.
         takes_baseline: False if it imports the code that it measures, so that another build's programs cannot stand in.
+        alternates_with_baseline: Whether `measure` runs the baseline itself, in the same rounds.
     """
 
     measure: Callable[[Harness], Json]
     summarize: Callable[[Json], Iterable[Row]]
     requires: tuple[str, ...] = ()
     takes_baseline: bool = True
+    alternates_with_baseline: bool = False
 
     def missing_requirements(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""

@@ -1,16 +1,25 @@
 """An embedded store against a local Redis that syncs every write. One thread makes one call at a time."""
 
+import json
+import multiprocessing
+import random
+import sqlite3
 import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from functools import lru_cache, partial
+from itertools import count
+from multiprocessing.synchronize import Event
 from pathlib import Path
+from statistics import median
 from typing import Any, Final
 
 import kvstore
-from benchmarks import Json
-from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
+from benchmarks import ROOT, BenchmarkError, Json
+from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.settings import Settings
 
 Operation = Callable[[Any], object]
@@ -81,13 +90,142 @@ def _run_redis_job(redis: Any) -> None:
     redis.lrem("taken", 1, redis.blmove("jobs", "taken", 0))
 
 
+# Gets
+
+_GET_STORES: Final = {"kvstore": "kvstore", "redis": "Redis", "sqlite3": "sqlite3", "diskcache": "diskcache"}
+_GET_WORKLOADS: Final = {  # the label and the target against Redis
+    "repeated": ("Repeated get", 0.1),
+    "beside_writer": ("Repeated get while another process writes other keys", 0.1),
+    "first": ("First get of a key", 1.0),
+}
+
+
+@contextmanager
+def _connect(name: str, directory: Path) -> Iterator[tuple[Callable[[str], object], Callable[[str, bytes], object]]]:
+    """Yield the get and the put of a new client of one of `_GET_STORES`."""
+    from diskcache import Cache  # noqa: PLC0415 - the other suites run without these
+    from redis import Redis  # noqa: PLC0415
+
+    match name:
+        case "kvstore":
+            with kvstore.open(directory / "store") as store:
+                yield store.get, store.put
+        case "redis":
+            with Redis(unix_socket_path=str(directory / "redis.sock")) as redis:
+                yield redis.get, redis.set
+        case "diskcache":
+            with Cache(directory / "diskcache") as cache:
+                yield cache.get, cache.set
+        case _:
+            with closing(sqlite3.connect(directory / "sqlite.db", isolation_level=None)) as database:
+                database.execute("PRAGMA journal_mode = WAL")
+                database.execute("CREATE TABLE IF NOT EXISTS pairs (key PRIMARY KEY, value)")
+                yield (
+                    lambda key: database.execute("SELECT value FROM pairs WHERE key = ?", (key,)).fetchone(),
+                    lambda key, value: database.execute("REPLACE INTO pairs VALUES (?, ?)", (key, value)),
+                )
+
+
+def _keep_writing(name: str, directory: Path, has_started: Event) -> None:
+    with _connect(name, directory) as (_, put):
+        for number in count():
+            put(f"other/{number}", _VALUE)
+            has_started.set()
+
+
+def _time_gets(name: str, directory: Path, keys: Sequence[str], settings: Settings) -> Json:
+    """Return the mean microseconds of a get in each of `_GET_WORKLOADS`, with a client that has read nothing yet."""
+    with _connect(name, directory) as (get, _), ExitStack() as cleanup:
+        get(_KEY)  # connects
+        start = time.perf_counter()
+        for key in keys:
+            get(key)
+        result = {"first": 1e6 * (time.perf_counter() - start) / len(keys)}
+        result["repeated"] = 1e3 * _time_calls(get, keys[0], settings)["mean_ms"]
+
+        context = multiprocessing.get_context("spawn")
+        has_started = context.Event()
+        writer = context.Process(target=_keep_writing, args=(name, directory, has_started))
+        writer.start()
+        cleanup.callback(writer.join)
+        cleanup.callback(writer.kill)
+        if not has_started.wait(60):
+            raise BenchmarkError(f"the writer of {name} has not started")
+        result["beside_writer"] = 1e3 * _time_calls(get, keys[0], settings)["mean_ms"]
+    return result
+
+
+def _measure_gets(harness: Harness) -> Json:
+    directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
+    _start_redis(harness, directory)
+    keys = [f"key/{number}" for number in range(harness.settings.listed_keys)]
+    for name in _GET_STORES:
+        harness.show_progress(f"writing {len(keys):,} keys to {name}")
+        _, put = harness.enter_context(_connect(name, directory))
+        for key in keys:
+            put(key, _VALUE)
+    random.Random(0).shuffle(keys)
+    timed = partial(_time_gets, directory=directory, keys=keys, settings=harness.settings)
+    return harness.run_alternating({name: partial(timed, name) for name in _GET_STORES})
+
+
+def _summarize_gets(data: Json) -> Iterator[Row]:
+    for workload, (label, target) in _GET_WORKLOADS.items():
+        ours, redis, *others = ([result[workload] for result in data[name]] for name in _GET_STORES)
+        yield compare_samples(label, ours, redis, " µs", target_ratio_max=target)
+        yield Row("The same in sqlite3; in diskcache", "; ".join(f"{median(times):.1f} µs" for times in others))
+
+
+# What writes and starts pay for local reads
+
+_COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is compared
+    "put": ("Lone puts", "per_second"),
+    "put_concurrently": ("Puts, 256 in flight", "per_second"),
+    "load": ("Keys loaded in bulk", "per_second"),
+    "start": ("Open and get, with those keys", "start_ms"),
+}
+
+
+def _measure_cost(harness: Harness) -> Json:
+    settings, pythons = harness.settings, {"kvstore": sys.executable}
+    if settings.baseline:
+        pythons["baseline"] = str(Path(settings.baseline).with_name("python"))
+    directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
+
+    def compare(task: str, store: str, amount: float, rounds: int | None = None) -> Json:
+        def run(build: str) -> Json:
+            arguments = [ROOT / "benchmarks" / "embedded_user.py", task, directory / build / store, str(amount)]
+            result: Json = json.loads(subprocess.check_output([pythons[build], "-P", *map(str, arguments)]))
+            return result
+
+        return harness.run_alternating({build: partial(run, build) for build in pythons}, rounds=rounds)
+
+    return {
+        "put": compare("put", "small", 2 * settings.seconds),
+        "put_concurrently": compare("put_concurrently", "busy", 2 * settings.seconds),
+        "load": compare("load", "large", settings.large_key_count, rounds=1),
+        "start": compare("start", "large", 0),
+    }
+
+
+def _summarize_cost(data: Json) -> Iterator[Row]:
+    for task, (label, field) in _COST_TASKS.items():
+        ours, is_rate = data[task]["kvstore"], field == "per_second"
+        if baseline := data[task].get("baseline"):
+            target = {"target_ratio_min": 0.95} if is_rate else {"target_ratio_max": 1.05}
+            yield compare_rounds(f"{label}, against the baseline", ours, baseline, field, **target)
+        else:
+            yield Row(label, f"{median(result[field] for result in ours):,.0f}{'/s' if is_rate else ' ms'}")
+
+
 SUITE: Final = Suite(
     "embedded",
     "Compare the calls of an embedded store with those of a local Redis.",
     {
-        "embedded-get": _compare(
-            "Get", ours=lambda store: store.get(_KEY), theirs=lambda redis: redis.get(_KEY), target_ratio_max=4
+        "embedded-gets": Benchmark(
+            _measure_gets, _summarize_gets, requires=("redis-server", "redis", "diskcache"), takes_baseline=False
         ),
+        "embedded-cost": Benchmark(_measure_cost, _summarize_cost, alternates_with_baseline=True),
         "embedded-put": _compare(
             "Put",
             ours=lambda store: store.put(_KEY, _VALUE),

@@ -108,7 +108,9 @@ def test_benchmark_without_etcd_runs_again_on_the_baseline(tmp_path: Path) -> No
     assert starts.read_text().count("started") == 3
 
 
-@pytest.mark.parametrize("arguments", ["connections --only=*-7", f"embedded --quick --baseline={sys.executable}"])
+@pytest.mark.parametrize(
+    "arguments", ["connections --only=*-7", f"embedded --only=embedded-put --baseline={sys.executable}"]
+)
 def test_options_that_would_have_no_effect_are_refused(arguments: str) -> None:
     assert CliRunner().invoke(main, arguments).exit_code == 2
 

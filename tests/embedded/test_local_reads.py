@@ -85,7 +85,8 @@ def frozen(directory: Path) -> Iterator[None]:
 
 def write_and_read(user: User) -> None:
     """Follow writes with reads at once, while the client has the earlier values in its cache."""
-    block_until(lambda: is_local(user.kv, user.read))
+    block_until(lambda: is_local(user.kv, partial(user.kv.get, "missing")))
+    user.read()
     for _ in range(10):
         user.write()
         user.read()
@@ -150,11 +151,14 @@ def grow_and_freeze_first_node(user: User, data: Path, cleanup: ExitStack) -> No
 
     two, _ = (cleanup.enter_context(kvstore.open(data.with_name(str(i)), id=i, **settings)) for i in (2, 3))
     block_until(lambda: [member.role for member in user.kv.members()].count("voter") == 2)
-    two.put("other", "")
-    user.read()
+    two.put("other", "old")
+    user.kv.get("other")  # stays in the cache, whatever the writer does meanwhile
     with frozen(data):
         User(two, user.calls).write()
         user.read(timeout=0.1)
+        two.put("other", "new")
+        with pytest.raises(KvError):
+            user.kv.get("other", timeout=0.1)
     user.read()
 
 
@@ -194,6 +198,16 @@ def test_watched_write_is_seen_by_every_thread(kv):
             kv.incr("key")
         for follower in followers:
             follower.result()
+
+
+def test_write_through_a_successor_is_seen(kv, data):
+    kv.put("key", "old")
+    wait_until_stored(kv)
+    with mock.patch.object(kv._reads, "_keys_until_pause", 100):  # a pause would also notice the successor
+        kv.get("key")
+        kill_node(data)
+        kv.put("key", "new")
+        assert kv.get("key").value == b"new"
 
 
 def test_transaction_in_the_middle_of_a_read_is_seen_whole(kv):
@@ -263,7 +277,7 @@ def test_results_and_errors_are_those_of_the_node(data, settings):
                 remote.maintenance.compact(revision, physical=True)
             if step % 2:
                 wait_until_stored(kv)
-                assert is_local(kv, partial(kv.get_many, ["newest", "never"]))
+                block_until(lambda: is_local(kv, partial(kv.get_many, ["newest", "never"])))
             for key in KEYS:
                 compare("get", key)
                 compare("get_many", rng.choices(KEYS, k=rng.choice([0, 1, 3, 4])))
@@ -315,23 +329,28 @@ def test_frozen_node_stops_local_reads_and_a_reader_restarts_a_dead_one(data):
         block_until(lambda: is_local(kv, partial(kv.get, "kept")))
 
 
-@pytest.mark.parametrize("damage", ["value", "key", "truncated", "zeros", "missing"])
-def test_damaged_database_sends_reads_to_the_node(kv, data, damage):
+def test_damaged_database_sends_reads_to_the_node(kv, data):
     kv.put("the key", "the value")
     wait_until_stored(kv)
     content = (data / "state.db").read_bytes()
     kv._node.state_db = copy = data.with_name("copy.db")  # so that the node's own file stays intact
-    damaged = {
-        "value": content.replace(b"the value", b"the vAlue"),
-        "key": content.replace(b"the key", b"the kEy"),
-        "truncated": content[:20_000],
-        "zeros": bytes(len(content)),
-    }
-    if damage in damaged:
-        copy.write_bytes(damaged[damage])
-    kv._reads.reset_after_fork()
-    assert not is_local(kv, partial(kv.get, "the key"))
-    assert kv.get("the key").value == b"the value"
+    altered = [content.replace(b"the value", b"the vAlue"), content.replace(b"the key", b"the kEy")]
+    for replacement in (None, *altered, content[:20_000], bytes(len(content)), content):
+        if replacement is not None:
+            copy.write_bytes(replacement)
+        kv._reads.reset_after_fork()
+        assert is_local(kv, partial(kv.get, "the key")) == (replacement is content)
+        assert kv.get("the key").value == b"the value"
+
+    rng = random.Random(1)
+    used = [offset for offset, byte in enumerate(content) if byte]
+    for _ in range(200):
+        torn = bytearray(content)
+        for offset in rng.sample(used, 10):
+            torn[offset] = rng.randrange(256)
+        copy.write_bytes(torn)
+        kv._reads.reset_after_fork()
+        assert kv.get("the key").value == b"the value"
 
 
 def test_node_that_finds_its_data_corrupt_is_not_read_locally(kv, data):

@@ -23,7 +23,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "withdraws the row table after authentication is acknowledged",
-        Edit(RowPublisher._on_applied, "self._withdraw()", "asyncio.get_running_loop().call_later(1, self._withdraw)"),
+        Edit(RowPublisher._on_applied, "self._withdraw()", "asyncio.get_running_loop().call_later(30, self._withdraw)"),
         test=_SINGLE,
     ),
     Mutant(
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     Mutant(
         "reads through the row table of a dead node",
         Edit(RowTableReader.is_valid, "self.is_published() and ", ""),
-        test=_SINGLE,
+        test=f"{_TESTS}::test_write_through_a_successor_is_seen",
     ),
     Mutant(
         "does not compare the cells of a local read again",

@@ -27,10 +27,10 @@ write that has not returned yet is concurrent, even if it is the same client's.
 No clock is part of this. The table's deadline only sends more reads to the node: a frozen node expires no leases, and
 its users must not go on seeing their keys. A dead node holds no lock, and the users' supervision restarts it.
 
-Memory order: cells are aligned words, which are loaded and stored whole. CPython releases and retakes the GIL around a
-system call, which orders the accesses before it with those after it, on ARM too. Whatever reveals a write (a response,
-an event, a row in the file) or a new table passes through a system call that the node makes after storing the cells.
-The reader's test of the lock is a system call between learning of that and loading the cells for the comparison.
+Memory order: cells are aligned words, which a 64-bit process loads and stores whole. CPython releases and retakes the
+GIL around a system call, which orders the accesses before it with those after it, on ARM too. Whatever reveals a write
+(a response, an event, a row in the file) or a new table passes through a system call that the node makes after storing
+the cells. The reader's test of the lock is a system call between learning of that and the comparison of the cells.
 
 Why reading `state.db` is safe
 ------------------------------
@@ -47,7 +47,6 @@ import sqlite3
 import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 from kvclient._connection import process
@@ -90,8 +89,9 @@ def _size_bytes(key: bytes, entry: _Entry) -> int:
 class _Rows:
     """Reads rows from the main file of `state.db`."""
 
-    def __init__(self, state_db: Path) -> None:
-        self._uri = f"{state_db.as_uri()}?immutable=1&mode=ro"
+    def __init__(self, node: EmbeddedNode) -> None:
+        self._node = node
+        self._uri = f"{node.state_db.as_uri()}?immutable=1&mode=ro"
         self._connection: sqlite3.Connection | None = None
         self._end = 0  # the connection's cached pages predate the rows from this id on
 
@@ -105,6 +105,9 @@ class _Rows:
                     self.close()
                     self._connection = sqlite3.connect(self._uri, uri=True, check_same_thread=False)
                     self._connection.execute("PRAGMA mmap_size = 0")  # some builds map the file by default
+                    if not self._node.is_in_place():  # another store's rows would pass their checksums
+                        self.close()
+                        return None
                     self._end = checkpointed_end
                 found = try_read_row(self._connection, row)
             except (sqlite3.Error, UnicodeDecodeError):
@@ -125,11 +128,11 @@ class _Rows:
 class _Cache:
     """The entries that belong to one table. The oldest are evicted beyond `CACHE_BYTES_MAX`."""
 
-    def __init__(self, table: RowTableReader, state_db: Path) -> None:
+    def __init__(self, table: RowTableReader, node: EmbeddedNode) -> None:
         self.table = table
         self.entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._size_bytes = 0
-        self._rows = _Rows(state_db)
+        self._rows = _Rows(node)
         table.resources.callback(self._rows.close)
 
     def load(self, key: bytes) -> _Entry | None:
@@ -245,7 +248,7 @@ class EmbeddedReads:
         if table is None:
             self._search_at = monotonic_clock() + _SEARCH_INTERVAL_S
             return None
-        return _Cache(table, self._node.state_db)
+        return _Cache(table, self._node)
 
 
 def _after_fork_in_child() -> None:

@@ -162,6 +162,13 @@ class EmbeddedNode:
         """Return the table that the node publishes for local reads, if any."""
         return None if self._identity is None else open_table(self._pid, table_name(self._identity))
 
+    def is_in_place(self) -> bool:
+        """Return whether the path still leads to the store that this user holds, and not to one that replaced it."""
+        with suppress(OSError):
+            lock_file = (self._directory / OWNERS_LOCK).lstat()
+            return self._lock_identity is not None and os.path.samestat(self._lock_identity, lock_file)
+        return False
+
     def resume_after_fork(self) -> None:
         """Supervise the node from a forked child, which shares its parent's ownership but not its children."""
         self._child = None

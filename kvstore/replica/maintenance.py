@@ -190,6 +190,7 @@ class MaintenanceScheduler:
         self._collector = GarbageCollectionScheduler(store)
         self._commit_at, self._uncommitted_bytes = inf, 0
         self.due_at = -inf
+        self.needs_checkpoint = False
         self._truncation_target = first_slot
         self._has_leader = False
         self._leadership_changed_at = 0.0

@@ -266,6 +266,10 @@ class Replica:
         self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
 
+    def request_checkpoint(self) -> None:
+        """Have the store checkpointed as soon as it is between slots. `Store.durable_end` shows when that is done."""
+        self._maintenance.needs_checkpoint = True
+
     @property
     def log_retention(self) -> LogRetention:
         """The policy that decides which slots the log keeps."""
@@ -436,6 +440,9 @@ class Replica:
         # further membership change until a quorum has done so.
         if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
             self._applier.persist_configuration()
+        if self._maintenance.needs_checkpoint:
+            self._maintenance.needs_checkpoint = False
+            self.store.checkpoint()
         if now >= self._maintenance.due_at:
             # If old slots are due for deletion from the log, this first syncs their effects on the store to disk.
             first_slot = self._maintenance.prepare_truncation()

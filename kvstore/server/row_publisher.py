@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.api.errors import ApiError
-from kvstore.peers.snapshot.send import between_iterations
 from kvstore.server.node import Node
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.row_table import RowTableWriter, table_name
@@ -36,6 +35,7 @@ class RowPublisher:
         self._table: RowTableWriter | None = None
         self._is_serving = False
         self._checkpointed_end = 0
+        self._requested_slot_end = self._requested_rows_end = 0  # what the last requested checkpoint must contain
         node.membership_listeners.add(self._withdraw)  # before anything is sent to a new member
         node.add_apply_listener(self._on_applied)  # before any response
 
@@ -54,8 +54,9 @@ class RowPublisher:
             self._table.withdraw()
 
     def _may_publish(self) -> bool:
-        configurations = [self._node.configuration(), *(e.configuration for e in self._node.replica.configurations())]
-        is_alone = all(len(configuration.members) == 1 for configuration in configurations)
+        replica = self._node.replica
+        configurations = [self._node.configuration(), *(entry.configuration for entry in replica.configurations())]
+        is_alone = all(configuration.members == (replica.status().acceptor_id,) for configuration in configurations)
         return is_alone and self._is_serving and not self._store.auth.is_enabled
 
     async def run(self) -> None:
@@ -71,8 +72,8 @@ class RowPublisher:
                     # Users read only the database's main file. Bring the rows there once the writes pause.
                     is_due = self._rows_end() == previous_end or interval % _INTERVALS_PER_CHECKPOINT == 0
                     previous_end = self._rows_end()
-                    if is_due and self._checkpointed_end < previous_end:
-                        await between_iterations(self._node.post, self._checkpoint)
+                    if is_due and self._requested_rows_end < previous_end:
+                        self._request_checkpoint()
                     await self._publish()
                 await asyncio.sleep(_INTERVAL_S)
         finally:
@@ -103,11 +104,10 @@ class RowPublisher:
                     return
                 await asyncio.sleep(0)
 
-    def _checkpoint(self, _now: float) -> None:
-        is_impaired = self._node.replica.is_quarantined or self._node.health.impairments  # its disk may be nearly full
-        if not is_impaired and not self._store.is_slot_partly_applied:
-            self._store.checkpoint()
-            self._checkpointed_end = self._rows_end()
+    def _request_checkpoint(self) -> None:
+        if not self._node.health.impairments:  # its disk may be slow or nearly full
+            self._requested_slot_end, self._requested_rows_end = self._store.applied_end, self._rows_end()
+            self._node.post(lambda _now: self._node.replica.request_checkpoint())
 
     async def _publish(self) -> None:
         """Let users read, once a linearizable read has shown that the node leads, works and has applied its log."""
@@ -115,4 +115,6 @@ class RowPublisher:
         valid_until = monotonic_clock() + VALID_S
         with suppress(ApiError):
             await self._node.wait_for_read_index()
+            if self._store.durable_end >= self._requested_slot_end:
+                self._checkpointed_end = self._requested_rows_end
             self._table.publish(valid_until=valid_until, checkpointed_end=self._checkpointed_end)

@@ -7,7 +7,7 @@ id. A key's cell is the first one from its hash on that has its tag or is empty.
 its cell. The few keys that share one share the id of their newest row, and so a cell's value only grows.
 
 The memory is a sealed memfd, which users open through `/proc`. Unlike a file in the directory, it cannot be damaged,
-truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Other systems than Linux have no table.
+truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Only 64-bit Linux has a table.
 """
 
 import ctypes
@@ -30,6 +30,7 @@ _WORD_BYTES: Final = 8
 ROW_MASK: Final = (1 << 48) - 1
 _TAG_MASK: Final = 0xFFFF << 48
 _KEYS_MIN: Final = 1 << 14
+_HAS_ATOMIC_WORDS: Final = struct.calcsize("P") == _WORD_BYTES  # a 32-bit process could load half of a new cell
 
 # Python lacks these names, and `os.memfd_create`, if it was built for an old C library.
 _CLOSE_ON_EXEC_AND_ALLOW_SEALING: Final = 3
@@ -113,6 +114,8 @@ class RowTableWriter:
 
 
 def _create_memfd(name: str) -> int:
+    if not _HAS_ATOMIC_WORDS:
+        raise OSError("this Python is not a 64-bit program")
     create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
     if create is None:
         raise OSError("this system has no memfd_create")
@@ -178,6 +181,8 @@ def _close_if_own(resources: ExitStack, fd: int, offset: int) -> None:
 
 def open_table(pid: int, name: str) -> RowTableReader | None:
     """Return the table that a process has published, or None if it has none or `/proc` does not show it."""
+    if not _HAS_ATOMIC_WORDS:
+        return None
     descriptors = f"/proc/{pid}/fd"
     with suppress(OSError):
         for number in os.listdir(descriptors):

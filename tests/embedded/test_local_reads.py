@@ -182,6 +182,29 @@ def test_histories_are_linearizable(kv, data, disturb):
     histories.check(user.calls)
 
 
+def test_write_through_a_successor_is_seen(kv, data):
+    kv.put("key", "old")
+    wait_until_stored(kv)
+    assert is_local(kv, partial(kv.get, "key"))
+    kill_node(data)
+    kv.put("key", "new")
+    assert kv.get("key").value == b"new"
+
+
+def test_store_that_takes_over_the_path_is_not_read(kv, data):
+    with kvstore.open(data.with_name("other"), timeout=WAIT_S) as other:
+        other.put("key", "theirs")
+        wait_until_stored(other)
+    kv.put("key", "ours")  # in a row with the same id
+    wait_until_stored(kv)
+    kv._reads.reset_after_fork()
+    with frozen(data):  # so that it cannot notice
+        data.rename(data.with_name("moved"))
+        data.with_name("other").rename(data)
+        with pytest.raises(KvError):
+            kv.get("key", timeout=0.1)
+
+
 def test_watched_write_is_seen_by_every_thread(kv):
     kv.put("key", "0")
     wait_until_stored(kv)
@@ -379,6 +402,15 @@ def test_reader_has_no_lock_on_the_database_and_leaves_those_of_its_process(kv, 
         own.execute("SELECT count(*) FROM revisions").fetchall()
         wait_until_stored(kv)  # which closes connections
         assert locked_files() == {"state.db", "state.db-shm"}
+
+
+def test_checkpoints_pass_a_reader_that_has_stopped_in_the_middle_of_a_read(kv, data):
+    wait_until_stored(kv)
+    read = kv._reads._cache._rows._connection.execute("SELECT * FROM sqlite_master")
+    read.fetchone()
+    with kvstore.open(data, timeout=WAIT_S) as other:
+        wait_until_stored(other)  # only a checkpoint brings a row to the main file
+    assert read.fetchone()
 
 
 def test_table_cannot_be_truncated_and_is_invisible_until_published():

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvstore.embedded.local_reads import EmbeddedReads
+from kvstore.embedded.local_reads import EmbeddedReads, _Rows
 from kvstore.server.row_publisher import RowPublisher
 from kvstore.state.mvcc.history_table import try_read_row
 from kvstore.system.row_table import RowTableReader, RowTableWriter
@@ -40,6 +40,11 @@ MUTANTS: Final = (
         "reads through the row table of a dead node",
         Edit(RowTableReader.is_valid, "self.is_published() and ", ""),
         test=f"{_TESTS}::test_write_through_a_successor_is_seen",
+    ),
+    Mutant(
+        "reads rows from a store that has replaced its own",
+        Edit(_Rows.read, "not self._node.is_in_place()", "False"),
+        test=f"{_TESTS}::test_store_that_takes_over_the_path_is_not_read",
     ),
     Mutant(
         "does not compare the cells of a local read again",

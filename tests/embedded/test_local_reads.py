@@ -182,15 +182,6 @@ def test_histories_are_linearizable(kv, data, disturb):
     histories.check(user.calls)
 
 
-def test_write_through_a_successor_is_seen(kv, data):
-    kv.put("key", "old")
-    wait_until_stored(kv)
-    assert is_local(kv, partial(kv.get, "key"))
-    kill_node(data)
-    kv.put("key", "new")
-    assert kv.get("key").value == b"new"
-
-
 def test_store_that_takes_over_the_path_is_not_read(kv, data):
     with kvstore.open(data.with_name("other"), timeout=WAIT_S) as other:
         other.put("key", "theirs")

@@ -157,7 +157,7 @@ def _time_gets(name: str, directory: Path, keys: Sequence[str], settings: Settin
 
 def _measure_gets(harness: Harness) -> Json:
     directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
-    _start_redis(harness, directory)
+    start_redis(harness, directory)
     keys = [f"key/{number}" for number in range(harness.settings.listed_keys)]
     for name in _GET_STORES:
         harness.show_progress(f"writing {len(keys):,} keys to {name}")

@@ -149,10 +149,14 @@ def grow_and_freeze_first_node(user: User, data: Path, cleanup: ExitStack) -> No
     cleanup.enter_context(kvstore.open(data, id=1, **settings))
     write_and_read(user)
 
-    two, _ = (cleanup.enter_context(kvstore.open(data.with_name(str(i)), id=i, **settings)) for i in (2, 3))
+    two = cleanup.enter_context(kvstore.open(data.with_name("2"), id=2, **settings))
+    block_until(lambda: any(member.member_id == 2 and member.name for member in user.kv.members()))  # it has started
+    assert not is_local(user.kv, partial(user.kv.get, "missing"))
+    cleanup.enter_context(kvstore.open(data.with_name("3"), id=3, **settings))
     block_until(lambda: [member.role for member in user.kv.members()].count("voter") == 2)
     two.put("other", "old")
-    user.kv.get("other")  # stays in the cache, whatever the writer does meanwhile
+    for _ in range(2):  # only the second get is sure to find the write applied here
+        user.kv.get("other")  # would stay in a cache, whatever the writer does meanwhile
     with frozen(data):
         User(two, user.calls).write()
         user.read(timeout=0.1)

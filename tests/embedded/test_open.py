@@ -40,6 +40,8 @@ print("open", flush=True)
 for line in sys.stdin:
     print(eval(line), flush=True)
 """
+# A plain get may be answered locally until a killed node has exited, and so does not wait for its successor.
+GET_FROM_NODE = "kv.get('key', prefix=True).kvs[0].value"
 
 
 @pytest.fixture
@@ -199,7 +201,7 @@ def test_forked_child_keeps_and_supervises_the_node(data, start_user, gevent):
         assert nodes_of(data) == [node]
         for _ in range(2):
             nodes_of(data)[0].kill()
-            assert ask(user, "kv.get('key').value") == "b'value'"
+            assert ask(user, GET_FROM_NODE) == "b'value'"
     finally:
         os.kill(child, signal.SIGKILL)
 
@@ -382,7 +384,7 @@ def test_daemon_keeps_the_store_and_its_own_descriptors(data, start_user):
         for node in nodes_of(data):
             with suppress(psutil.NoSuchProcess):  # it may be stopping, because for a moment nobody held the directory
                 node.kill()
-        assert ask(user, "kv.get('key').value") == "b'value'"
+        assert ask(user, GET_FROM_NODE) == "b'value'"
         assert ask(user, "kv.close(), {os.readlink(f'/proc/self/fd/{fd}') for fd in own}") == "(None, {'/dev/null'})"
         assert not nodes_of(data)
     finally:

@@ -23,6 +23,7 @@ from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, 
 from kvstore.acceptor_log.errors import OlderFormat
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.api.maintenance import BackupTrailer
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.peers.snapshot.stream import (
     Frame,
     FrameDecoder,
@@ -33,6 +34,7 @@ from kvstore.peers.snapshot.stream import (
     open_frame,
 )
 from kvstore.recovery.integrity import verify_rows
+from kvstore.recovery.replica import load_configurations
 from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
 from kvstore.state.database.tables import RUNS
@@ -44,6 +46,7 @@ from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
 from kvstore.system import platform
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_from_development_build
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _SCRATCH_PREFIX: Final = "state.db.restoring-"
 _DIGEST_BYTES: Final = 32
@@ -115,7 +118,7 @@ def restore(
         replay: Applies later slots to the verified backup, and commits them.
 
     Raises:
-        AdminError: If the backup is corrupt, the directory is unusable or the bump is too large.
+        AdminError: If the backup is corrupt or too new, the directory is unusable or the bump is too large.
     """
     if is_from_development_build(backup):
         raise OlderFormat(backup)
@@ -136,6 +139,7 @@ def restore(
         with closing(open_state(incoming)) as connection:
             store = Store(connection)
             verify_rows(incoming)
+            _check_cluster_version(store)
             if replay is not None:
                 replay(store)
                 sha256_prefix = hashlib.sha256(b"%d %b" % (store.revision, store.state_hash)).hexdigest()[:16]
@@ -167,6 +171,18 @@ def restore(
             with suppress(OSError):
                 data_dir.rmdir()  # fails unless it is empty
     return summary
+
+
+def _check_cluster_version(store: Store) -> None:
+    """Refuse the data of a later release. A restore drops the configurations, so no node could notice afterwards."""
+    version = max(
+        (ClusterConfiguration.of(each.configuration).version for each in load_configurations(store)), default=0
+    )
+    if version > LATEST_CLUSTER_VERSION:
+        raise AdminError(
+            f"the backup needs cluster version {version}, but this release supports {LATEST_CLUSTER_VERSION}: "
+            "restore it with a newer release, or restore data from before the upgrade was finalized"
+        )
 
 
 def _apply_revision_options(store: Store, bump_revision: int | None, *, mark_compacted: bool) -> str:

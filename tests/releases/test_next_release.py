@@ -124,6 +124,7 @@ def test_up_back_and_up_again_under_writes(nodes, upgraded, tmp_path):
             restored.wipe()
 
         install(upgraded, *members)
+        last_pending = client.put("pending", "last").revision
         assert json.loads(run("-o", "json", "finalize-upgrade").stdout) == {"clusterVersion": NEXT_VERSION}
         assert "pending" not in run("member", "list").stdout
         for node in members:
@@ -132,6 +133,14 @@ def test_up_back_and_up_again_under_writes(nodes, upgraded, tmp_path):
         assert client.get("appended").value == b"xxx"
         hashes = client.maintenance.hash_kv(client.put("last", "").revision)
         assert len({each.hash for each in hashes if each.error is None}) == 1
+        run_python(upgraded, "-m", "kvstore.cli.admin", "backup", endpoints, finalized := tmp_path / "finalized.db")
+        run_python(upgraded, "-m", "kvstore.cli.admin", "archive", endpoints, archive, "--once")
+
+    for source in (finalized, archive):
+        with pytest.raises(subprocess.CalledProcessError) as refusal:
+            kv_admin("restore", source, "--data-dir", restored.directory)
+        assert f"needs cluster version {NEXT_VERSION}" in refusal.value.stderr
+    kv_admin("restore", archive, "--to", last_pending, "--data-dir", restored.directory)
 
     assert TOO_OLD in late.join(node_id=4, via=members[0]).wait_exit(status=2)
     assert TOO_OLD in members[1].restart().wait_exit(status=2)

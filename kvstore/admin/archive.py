@@ -29,11 +29,12 @@ from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
-from kvstore.state.apply import decode_batch
+from kvstore.state.apply import decode_batch, is_obsolete
 from kvstore.state.operations.increment import cut_increment
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
+from kvstore.system.versions import QUEUES_VERSION
 
 MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
@@ -408,6 +409,18 @@ def batch_time_ms(encoded: bytes) -> int:
     """Return the time in a slot's batch, or 0 if it has no batch."""
     value = decode_value(encoded)
     return decode_batch(value.data).origin.time_ms if isinstance(value, Payload) else 0
+
+
+def has_obsolete_step(segment: LogReadResponse) -> bool:
+    """Return whether a segment has a queue step that only an earlier release can replay."""
+    for value in map(decode_value, segment.values):
+        if isinstance(value, Payload):
+            batch = decode_batch(value.data)
+            if batch.version >= QUEUES_VERSION:  # so are all later ones
+                return False
+            if is_obsolete(batch):
+                return True
+    return False
 
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:

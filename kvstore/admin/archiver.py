@@ -41,6 +41,7 @@ from kvstore.admin.archive import (
     Span,
     batch_time_ms,
     check_base_name,
+    has_obsolete_step,
     list_files,
     read_segment,
     runs_of,
@@ -440,7 +441,10 @@ class Archiver(Collector):
                     self._location, file, end=state.applied_end, revision=state.revision, time_ms=state.time_ms
                 )
             else:
-                runs = runs_of(read_segment(self._location, file, present.header.cluster_id))
+                segment = read_segment(self._location, file, present.header.cluster_id)
+                if has_obsolete_step(segment):  # so that a new base is due
+                    raise UnusableBackup(f"{self._location.describe(file.name)} has queue steps of an earlier release")
+                runs = runs_of(segment)
         except UnusableBackup as error:
             return _Verdict(version, str(error))
         except (StorageUnavailable, OSError) as error:

@@ -1,7 +1,6 @@
 """A node opens the data directory, the backup and the archive of each release. `make_fixture` wrote them."""
 
 import json
-import tarfile
 from pathlib import Path
 from subprocess import CalledProcessError
 
@@ -9,7 +8,6 @@ import pytest
 from kvclient import Client, Compacted, PermissionDenied
 
 from tests.e2e.clusters import kv_admin
-from tests.e2e.nodes import unstarted_nodes
 from tests.releases.make_fixture import JOBS, LARGE_VALUE, LEASE_ID, LEASE_TTL_S, ODD_NAME, PASSWORD, start
 from tests.waiting import WAIT_S
 
@@ -43,21 +41,6 @@ def name_of(path):
 @pytest.fixture(params=FIXTURES, ids=name_of)
 def fixture(request):
     return request.param
-
-
-@pytest.fixture
-def files(fixture, tmp_path):
-    with tarfile.open(fixture) as tar:
-        for member in filter(tarfile.TarInfo.isfile, tar):  # `extractall` has no `filter` before Python 3.11.4
-            (path := tmp_path / "files" / member.name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            path.write_bytes(tar.extractfile(member).read())
-    return tmp_path / "files"
-
-
-@pytest.fixture
-def node(tmp_path):
-    with unstarted_nodes(tmp_path, count=1) as nodes:
-        yield nodes[1]
 
 
 def check_jobs_and_odd_names(node):

@@ -2,12 +2,18 @@
 
 from typing import Final
 
+from kvclient.recipes.work_queue import AsyncJob
+from kvclient.recipes.worker import Worker
+
+from kvstore.replica.steady_time import SteadyTime
 from kvstore.state.apply import Executor
 from kvstore.state.operations.queue import QueueRules, QueueStep
 from kvstore.state.space import _drop_txn_values
+from kvstore.state.steady_clock import SteadyReading
 from tests.mutants.mutant import Edit, Mutant
 
 _STATE: Final = "tests/state/test_queues.py"
+_RULES: Final = "tests/client/recipes/queues/test_rules.py"
 _SIMULATED: Final = {
     "hands out a job before it is due": Edit(QueueStep._remove_next, '"due", draft.now_ms', '"due", _TIME_MAX_MS'),
     "hands out a job that a worker has": Edit(QueueStep._remove_next, '"taken", draft.now_ms', '"taken", _TIME_MAX_MS'),
@@ -32,6 +38,31 @@ MUTANTS: Final = (
     *(
         Mutant(description, edit, test="tests/sim/test_jobs.py::test_steps_of_competing_workers_match_the_model")
         for description, edit in _SIMULATED.items()
+    ),
+    Mutant(
+        "measures the delays of jobs on the wall clock",
+        Edit(SteadyReading.advanced, "origin.steady_ms or self.estimate_ms(origin)", "origin.time_ms"),
+        test="tests/sim/test_jobs.py::test_steady_clock_counts_true_time_through_wrong_clocks_and_crashes[1]",
+    ),
+    Mutant(
+        "runs a job early after a step of the clock and a restart",
+        Edit(SteadyTime.needs_batch, "> _STEP_MS", "< 0"),
+        test=f"{_RULES}::test_delay_passes_while_the_store_is_closed_but_not_by_an_earlier_step[3 nodes]",
+    ),
+    Mutant(
+        "stops the delays of jobs while the cluster is down",
+        Edit(SteadyReading.estimate_ms, "max(0, origin.time_ms - self.time_ms)", "0"),
+        test=f"{_RULES}::test_delay_passes_while_the_store_is_closed_but_not_by_an_earlier_step[3 nodes]",
+    ),
+    Mutant(
+        "starts a job beside a suspect",
+        Edit(Worker.admit, "self._exclusive is not None", "False"),
+        test=f"{_RULES}::test_busy_worker_drains_for_a_suspect_and_then_runs_it_alone",
+    ),
+    Mutant(
+        "lets a worker take its own job after a stall",
+        Edit(AsyncJob._renew_first, "in names", "not in names"),
+        test=f"{_RULES}::test_job_that_blocks_the_loop_is_not_taken_again_on_it[False]",
     ),
     Mutant(
         "gives a second job to a repeated take",

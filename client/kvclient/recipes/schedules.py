@@ -103,6 +103,18 @@ def _parse(stored: bytes) -> tuple[dict[str, Any], dict[str, Any], bytes]:
         raise ValueError(f"not a schedule: {error!r}") from None
 
 
+def _is_pending(timer: _Timer, stored: bytes, clocks: QueueStatsResponse) -> bool:
+    """Return whether a timer is in the future and fits its schedule.
+
+    One that is more than two periods away was set while the clocks were ahead, and counts as due.
+    """
+    try:
+        after: Callable[[int], int] = partial(next_due_ms, timer.due_ms, **_parse(stored)[0])
+        return timer.now_ms(clocks) < timer.due_ms <= after(after(timer.now_ms(clocks) + _CLOCK_ERROR_MS))
+    except (ValueError, TypeError, OverflowError):
+        return False
+
+
 class Scheduler:
     """Changes and follows the schedules of one queue. Its methods run on the client's event loop."""
 
@@ -180,10 +192,13 @@ class Scheduler:
         """Return the seconds until the next call, or None if there are no schedules."""
         try:
             timers, clocks, waits_ms = await self._timers(), await self.stats(), []
-            if checks_all := abs(clocks.now_ms - self._checked_ms) > _CLOCK_ERROR_MS:
+            due = {timer for timer in timers if timer.left_ms(clocks) <= 0}
+            if timers and abs(clocks.now_ms - self._checked_ms) > _CLOCK_ERROR_MS:
+                stored = await self._connections.read_prefix(self._prefix + b"schedules/")
+                due = {timer for timer in timers if not _is_pending(timer, stored.get(timer.name, b""), clocks)}
                 self._checked_ms = clocks.now_ms
             for timer in timers:
-                following = await self._fire(timer, clocks) if timer.left_ms(clocks) <= 0 or checks_all else timer
+                following = await self._fire(timer, clocks) if timer in due else timer
                 waits_ms.append(following.left_ms(clocks) if following else _REFRESH_S * 1000)
         except KvError as error:
             logger.info("cannot follow schedules", extra={"queue": self._name, "error": str(error)})
@@ -191,17 +206,13 @@ class Scheduler:
         return min(waits_ms) / 1000 if waits_ms else None
 
     async def _fire(self, timer: _Timer, clocks: QueueStatsResponse) -> _Timer | None:
-        """Add the job of a due timer, unless another client is faster. Return the next timer, if there is one.
-
-        A timer that is more than two periods away was set while the clocks were ahead, and counts as due.
-        """
+        """Add the job of a due timer, unless another client is faster. Return the next timer, if there is one."""
         (stored, txn), following = await self._begin(key := b"schedules/" + timer.name), None
         if stored:
+            if _is_pending(timer, stored.value, clocks):
+                return timer
             try:
                 rule, options, value = _parse(stored.value)
-                after: Callable[[int], int] = partial(next_due_ms, timer.due_ms, **rule)
-                if timer.now_ms(clocks) < timer.due_ms <= after(after(timer.now_ms(clocks) + _CLOCK_ERROR_MS)):
-                    return timer
                 following = _next_timer(timer.name, rule, clocks, since_ms=-timer.left_ms(clocks))
                 job = QueueOperation(QueueOp(name=self._name, value=value, **options))
             except (ValueError, TypeError, OverflowError) as error:  # another client may know the time zone

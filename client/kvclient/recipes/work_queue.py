@@ -672,14 +672,22 @@ class AsyncJob(Generic[V]):
         while not self._is_stopped():
             if claims.is_closed:
                 raise errors.ClientClosed
-            if claims.may_be_late:
-                await self._queue._on_loop(claims.renew_late())
+            if late := claims.worker.late_claims():
+                await self._renew_first(cast("list[_Claim]", late))
             if claims.admit(self._claim):
                 return True
             if clock() >= deadline:
                 break
             await self._queue._on_loop(asyncio.sleep(min(_POLL_S, deadline - clock())))
         return False
+
+    async def _renew_first(self, late: list["_Claim"]) -> None:
+        """Renew the worker's late claims on these queues, or it might be handed one of its own jobs."""
+        names = {queue._name for queue in self._queues}
+        by_client = {claim.queue._claims: claim.queue for claim in late if claim.queue._name in names}
+        for claims, queue in by_client.items():
+            with suppress(errors.ClientClosed):
+                await queue._on_loop(claims.renew_late())
 
     async def _wait_until_idle(self, deadline: float) -> bool:
         """Wait a while for the worker's other jobs to end. Return whether to ask again."""

@@ -34,7 +34,7 @@ class Claim(Protocol):
 
 
 class Worker:
-    """The claims that would die together: those of all blocking clients of a process, or of one asyncio client.
+    """The claims that would die together: those of a process's blocking clients, or of all asyncio clients of a loop.
 
     It decides which claim is liable for a death, and lets suspects run alone (see `kvstore.state.operations.queue`).
     Thread-safe.
@@ -55,6 +55,7 @@ class Worker:
         self._draining_for: set[Claim] = set()  # those that have found a suspect
         self._exclusive: Claim | None = None
         self._concurrent_until = -math.inf
+        self._late_at = math.inf  # no claim is late before this
         self.liable: Claim | None = None
         return inherited
 
@@ -82,6 +83,20 @@ class Worker:
     def has_several(self) -> bool:
         """Whether there is more than one claim."""
         return len(self._claims) > 1
+
+    def note_held(self, claim: Claim) -> None:
+        """Record that a claim has got a job."""
+        with self.lock:
+            self._late_at = min(self._late_at, claim.late_at)
+
+    def late_claims(self) -> list[Claim]:
+        """Return the claims that have missed their renewals, as when a job has blocked the event loop."""
+        if (now := clock()) < self._late_at:
+            return []
+        with self.lock:
+            claims = self._claims.copy()
+            self._late_at = min((claim.late_at for claim in claims), default=math.inf)
+        return [claim for claim in claims if claim.late_at <= now]
 
     def is_exclusive(self, claim: Claim) -> bool:
         """Return whether no other claim is admitted while this one lasts."""
@@ -113,18 +128,32 @@ class Worker:
 
 
 _PROCESS_WORKER: Final = Worker()
+_LOOP_WORKERS: "Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Worker]]" = weakref.WeakKeyDictionary()
+
+
+def _worker_of_running_loop() -> Worker:
+    loop = asyncio.get_running_loop()
+    if (worker := _LOOP_WORKERS.get(loop)) is None:
+        with _PROCESS_WORKER.lock:
+            for closed in [each for each in _LOOP_WORKERS if each.is_closed()]:
+                del _LOOP_WORKERS[closed]  # a job that was never ended refers to its loop
+            worker = _LOOP_WORKERS[loop] = Worker()
+    return worker
 
 
 class Claims:
     """Renews the claims of one client, and releases them when it closes. The coroutines run on the client's loop.
 
+    Args:
+        worker: None for that of the event loop on which the client is used.
+
     Attributes:
         interrupted: The queue and id of each job that this client has released after a cancellation.
     """
 
-    def __init__(self, connections: ConnectionManager, worker: Worker) -> None:
+    def __init__(self, connections: ConnectionManager, worker: Worker | None) -> None:
         self._connections = weakref.proxy(connections)  # which refers to this object
-        self.worker = worker
+        self._worker = worker
         self.interrupted: deque[tuple[bytes, int]] = deque(maxlen=10_000)
         self.is_closed = False
         self.reset_after_fork()
@@ -135,16 +164,20 @@ class Claims:
         """Return the claims of a client."""
         with _PROCESS_WORKER.lock:
             if connections.claims is None:
-                connections.claims = cls(connections, Worker() if dispatcher is connections else _PROCESS_WORKER)
+                connections.claims = cls(connections, None if dispatcher is connections else _PROCESS_WORKER)
         return cast("Claims", connections.claims)
+
+    @property
+    def worker(self) -> Worker:
+        """The worker that new claims belong to."""
+        return self._worker or _worker_of_running_loop()
 
     def reset_after_fork(self) -> object:
         """Leave the claims to the parent process."""
         inherited = vars(self).copy()
-        self._claims: set[Claim] = set()
+        self._claims: dict[Claim, Worker] = {}
         self._renewer: asyncio.Task[None] | None = None
         self._wake_at = math.inf
-        self._late_at = math.inf  # no claim is late before this
         return inherited
 
     def __contains__(self, claim: Claim) -> bool:
@@ -152,18 +185,19 @@ class Claims:
 
     def admit(self, claim: Claim) -> bool:
         """Add a claim if `Worker.admit` does."""
-        if is_admitted := self.worker.admit(claim):
-            self._claims.add(claim)
+        worker = self.worker
+        if is_admitted := worker.admit(claim):
+            self._claims[claim] = worker
         return is_admitted
 
     def remove(self, claim: Claim) -> None:
         """Stop renewing a claim."""
-        self._claims.discard(claim)
-        self.worker.remove(claim)
+        if (worker := self._claims.pop(claim, None)) is not None:
+            worker.remove(claim)
 
     def note_held(self, claim: Claim) -> bool:
         """Record that a claim has got a job. Return whether `restart_renewer` must be called for it."""
-        self._late_at = min(self._late_at, claim.late_at)
+        self.worker.note_held(claim)
         return claim.renew_at < self._wake_at or not self._connections.is_running(self._renewer)
 
     async def restart_renewer(self) -> None:
@@ -187,17 +221,10 @@ class Claims:
                         self._connections.spawn(claim.renew())
                 await asyncio.sleep(0)
 
-    @property
-    def may_be_late(self) -> bool:
-        """Whether to call `renew_late` before asking for a job, which might otherwise be one of this client's own."""
-        return clock() >= self._late_at
-
     async def renew_late(self) -> None:
-        """Renew the claims that have missed a renewal, as when a job has blocked the event loop."""
+        """Renew those of `Worker.late_claims` that are this client's."""
         now = clock()
         await asyncio.gather(*(claim.renew() for claim in self._claims.copy() if claim.late_at <= now))
-        self._late_at = math.inf
-        self._late_at = min([*(claim.late_at for claim in self._claims.copy()), self._late_at])
 
     async def release_all(self) -> None:
         """Return the jobs to their queues, because the client closes."""

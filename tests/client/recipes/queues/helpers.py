@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 from kvclient import AsyncClient
+from kvclient.recipes.worker import Claims, Worker
 
 from kvstore.replica.cluster_clock import ClusterClock
 from tests.virtual.cluster import VirtualCluster
@@ -13,6 +14,13 @@ async def start_waiting(queue) -> asyncio.Future:
     waiting = asyncio.ensure_future(queue.get())
     await asyncio.sleep(0.05)
     return waiting
+
+
+def in_new_process(cluster: VirtualCluster) -> AsyncClient:
+    """Return a client that shares no worker with the others."""
+    client = cluster.client()
+    client._connections.claims = Claims(client._connections, Worker())
+    return client
 
 
 async def kill(worker: AsyncClient) -> None:

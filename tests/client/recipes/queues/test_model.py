@@ -19,7 +19,7 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient.errors import Code
 from kvclient.types import AsyncJob
 
-from tests.client.recipes.queues.helpers import WallClocks, kill
+from tests.client.recipes.queues.helpers import WallClocks, in_new_process, kill
 from tests.virtual.clock import VirtualLoop
 from tests.virtual.cluster import VirtualCluster
 
@@ -73,7 +73,7 @@ class QueueMachine(RuleBasedStateMachine):
         for name in ("run_pipelined", "run_unary"):
             self.patches.setattr(ConnectionManager, name, self._with_faults(getattr(ConnectionManager, name)))
         self.runner.run(self.cluster.__aenter__())
-        self.workers = [self.cluster.client(), self.cluster.client()]
+        self.workers = [in_new_process(self.cluster), in_new_process(self.cluster)]
         self.admin = self.cluster.client()
 
     def _with_faults(self, send):
@@ -181,7 +181,7 @@ class QueueMachine(RuleBasedStateMachine):
     @on_loop
     async def replace_worker(self, worker, is_killed) -> None:
         await (kill(self.workers[worker]) if is_killed else self.workers[worker].close())
-        self.workers[worker] = self.cluster.client()
+        self.workers[worker] = in_new_process(self.cluster)
         for held in [held for held in self.held if held.worker == worker]:
             if is_killed:
                 self.abandon(held)

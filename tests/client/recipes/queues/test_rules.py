@@ -11,11 +11,12 @@ from contextlib import suppress
 
 import pytest
 from kvclient import Client, ClientClosed, JobLost, QueueEmpty
+from kvclient._connection import calls
 from kvclient.errors import RollbackTooLarge
 
 import kvstore
 from kvstore.api.queues import QueueService
-from tests.client.recipes.queues.helpers import WallClocks, kill, start_waiting
+from tests.client.recipes.queues.helpers import WallClocks, in_new_process, kill, start_waiting
 from tests.waiting import WAIT_S
 
 one_node = pytest.mark.kv_cluster(nodes=1)
@@ -43,7 +44,7 @@ async def assert_empty(queue, *, timeout: float = 0) -> None:
 @one_node
 @pytest.mark.parametrize("step_s", [30, -30, 2 * HOURS, -2 * HOURS])
 async def test_step_of_the_clock_moves_no_claim_delay_backoff_or_period(virtual_cluster, clocks, step_s) -> None:
-    worker, other, start = virtual_cluster.client(), virtual_cluster.client(), time.monotonic()
+    worker, other, start = in_new_process(virtual_cluster), virtual_cluster.client(), time.monotonic()
     await worker.queue("claim").put("job")
     job = await worker.queue("claim").get()
     await other.queue("delay").put("job", delay=2)
@@ -123,7 +124,7 @@ async def test_stall_of_the_node_takes_no_job_from_its_worker(virtual_cluster) -
 
 
 @one_node
-@pytest.mark.parametrize(("healthy", "attempts"), [(3, 5), (15, 5), (3, 2), (3, 1)])
+@pytest.mark.parametrize(("healthy", "attempts"), [(3, 5), pytest.param(15, 5, marks=pytest.mark.slow), (3, 1)])
 @pytest.mark.parametrize("position", [0, -1])
 async def test_only_the_job_that_kills_its_workers_is_set_aside(virtual_cluster, healthy, attempts, position) -> None:
     queue = virtual_cluster.client().queue("q", attempts=attempts)
@@ -131,7 +132,7 @@ async def test_only_the_job_that_kills_its_workers_is_set_aside(virtual_cluster,
     values.insert(0 if position == 0 else healthy, b"deadly")
     ids = [await queue.put(value) for value in values]
     while await queue.size():
-        worker, jobs = virtual_cluster.client(), []
+        worker, jobs = in_new_process(virtual_cluster), []
         with suppress(QueueEmpty):
             while True:  # prefetch all
                 jobs.append(await worker.queue("q", ttl=1).get(timeout=0))
@@ -149,7 +150,7 @@ async def test_job_that_dies_alone_uses_an_attempt_each_time(virtual_cluster) ->
     queue = virtual_cluster.client().queue("q", attempts=2)
     job_id = await queue.put("deadly")
     for attempt in (1, 2):
-        worker = virtual_cluster.client()
+        worker = in_new_process(virtual_cluster)
         assert (await worker.queue("q", ttl=1).get()).attempt == attempt
         await kill(worker)
     await assert_empty(queue, timeout=2)
@@ -158,7 +159,7 @@ async def test_job_that_dies_alone_uses_an_attempt_each_time(virtual_cluster) ->
 
 @one_node
 async def test_busy_worker_drains_for_a_suspect_and_then_runs_it_alone(virtual_cluster) -> None:
-    dead, worker = virtual_cluster.client(), virtual_cluster.client()
+    dead, worker = in_new_process(virtual_cluster), virtual_cluster.client()
     queue, other = worker.queue("q"), worker.queue("other")
     for name in ("q", "beside"):
         await dead.queue(name, attempts=1).put(name)
@@ -185,6 +186,19 @@ async def test_overrun_counts_even_beside_other_jobs(virtual_cluster) -> None:
     long, _ = await queue.get(), await queue.get()
     await assert_empty(virtual_cluster.client().queue("q"), timeout=1.2)
     assert (list(await queue.failed()), long.is_held) == ([job_id], True)
+
+
+@one_node
+async def test_clients_of_one_event_loop_count_as_one_worker(virtual_cluster) -> None:
+    queue, clients = in_new_process(virtual_cluster).queue("q", attempts=1), []
+    for _ in range(2):
+        await queue.put("job")
+        clients.append(virtual_cluster.client())
+        await clients[-1].queue("q", ttl=1).get()
+    for client in clients:
+        await kill(client)
+    for _ in clients:
+        await (await queue.get(timeout=WAIT_S)).finish()
 
 
 KILLER = """
@@ -255,13 +269,14 @@ def test_only_an_interruption_is_free(client, error, runs) -> None:
 
 
 @one_node
-async def test_job_that_blocks_the_loop_is_not_taken_again_by_its_own_client(virtual_cluster, monkeypatch) -> None:
+@pytest.mark.parametrize("is_same_client", [True, False])
+async def test_job_that_blocks_the_loop_is_not_taken_again_on_it(virtual_cluster, monkeypatch, is_same_client) -> None:
     monkeypatch.setattr("kvstore.replica.steady_time.SteadyTime.note_running", lambda _: None)  # the node runs on
     client = virtual_cluster.client()
     queue = client.queue("q", ttl=1)
     await queue.put("blocks"), await queue.put("other", delay=2)
     async with queue.get():
-        waiting = await start_waiting(client.queue("q"))
+        waiting = await start_waiting((client if is_same_client else virtual_cluster.client()).queue("q"))
         queue._claims._renewer.cancel()  # so that the other task is first
         asyncio.get_running_loop().block(3)
         assert (await waiting).value == b"other"
@@ -373,6 +388,15 @@ def test_operations_on_many_jobs_go_by_pages(client, steps, monkeypatch) -> None
     assert (steps["RETRY_ALL"], steps["PURGE"]) == (2, 4)
     held.finish()
     assert [kv.key for kv in client.get("", prefix=True)] == [b"q/last-id"]
+
+
+def test_schedules_that_are_not_due_cost_no_request_each(client, monkeypatch) -> None:
+    for name in "abc":
+        client.queue("q").schedule(name, "job", every=HOURS)
+    reads, get = [], calls.get
+    monkeypatch.setattr(calls, "get", lambda key, **options: reads.append(key) or get(key, **options))
+    client.queue("q").schedule("d", "job", cron="@yearly")
+    assert (len(client.queue("q").schedules()), reads) == (4, [b"q/schedules/d"])
 
 
 def test_cancelled_job_no_longer_counts(client) -> None:

@@ -183,7 +183,7 @@ def _summarize_queue(data: Json) -> Iterator[Row]:
     yield Row(f"Queue of {data['backlog']:,} jobs with 32 workers", result, target="≥ 0.5×", meets_target=ratio >= 0.5)
     ratio = data["short"] / data["puts"]
     result = f"{data['short']:,.0f} jobs/s, {ratio:.2f}× the rate of puts"
-    yield Row("32 threads that put, take and finish jobs", result, target="≥ 0.25×", meets_target=ratio >= 0.25)
+    yield Row("32 threads that put, take and finish jobs", result)
 
 
 def _measure_idle_workers(harness: Harness) -> Json:

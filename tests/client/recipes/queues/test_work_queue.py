@@ -35,7 +35,7 @@ from kvclient.types import Job, QueueStats
 
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state.limits import REQUEST_BYTES_MAX
-from tests.client.recipes.queues.helpers import start_waiting
+from tests.client.recipes.queues.helpers import in_new_process, start_waiting
 from tests.waiting import WAIT_S
 
 QUOTA_BYTES = 1 << 19
@@ -404,8 +404,8 @@ async def test_worker_that_hangs_keeps_its_job_until_the_time_limit(virtual_clus
 
 @one_node
 async def test_job_wakes_one_worker_in_order_of_arrival(virtual_cluster, steps) -> None:
-    queue, last = virtual_cluster.client().queue("q"), virtual_cluster.client()
-    workers = [await start_waiting(virtual_cluster.client().queue("q", ttl=60)) for _ in range(4)]
+    queue, last = in_new_process(virtual_cluster).queue("q"), in_new_process(virtual_cluster)
+    workers = [await start_waiting(in_new_process(virtual_cluster).queue("q", ttl=60)) for _ in range(4)]
     left_over = await start_waiting(last.queue("q"))
     workers.pop(0).cancel()
     await asyncio.sleep(0.05)

@@ -28,9 +28,6 @@ _SIMULATED: Final = {
     "blames a job for the death of a worker that had others": Edit(
         QueueStep._end_expired_claim, "if not job.is_liable:", "if False:"
     ),
-    "gives a suspect to a worker that has other jobs": Edit(
-        QueueStep._remove_next, "job.is_suspect and not self._request.accepts_suspect", "False"
-    ),
     "ignores the attempts that were given with a job": Edit(QueueStep._attempts_max, "job.attempts_max or ", ""),
 }
 
@@ -63,6 +60,11 @@ MUTANTS: Final = (
         "lets a worker take its own job after a stall",
         Edit(AsyncJob._renew_first, "in names", "not in names"),
         test=f"{_RULES}::test_job_that_blocks_the_loop_is_not_taken_again_on_it[False]",
+    ),
+    Mutant(
+        "gives a suspect to a worker that has other jobs",
+        Edit(QueueStep._remove_next, "job.is_suspect and not self._request.accepts_suspect", "False"),
+        test=f"{_STATE}::test_suspect_waits_first_in_line_for_a_worker_that_runs_it_alone",
     ),
     Mutant(
         "gives a second job to a repeated take",

@@ -123,7 +123,7 @@ def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path
             revision = idle[-1].revision
             orders = {kv.key.decode(): (kv.value, kv.version) for kv in client.get(ACCEPTED, prefix=True)}
             assert orders == {ACCEPTED + order: (b"shipped", 2) for order in accepted}
-            timers = [c for c in client.history("jobs/timers/", prefix=True) if c.kv and c.revision <= revision]
+            timers = [c for c in client.history("jobs/periods/", prefix=True) if c.kv and c.revision <= revision]
             assert int(client.get("reports", revision=revision).value) == len(timers) - 1
         check_one_timer_per_period(timers)
         for copy in copies:

@@ -67,6 +67,11 @@ MUTANTS: Final = (
         test=f"{_STATE}::test_suspect_waits_first_in_line_for_a_worker_that_runs_it_alone",
     ),
     Mutant(
+        "copies the long tail of an entry",
+        Edit(QueueStep._is_oversized, "> BOOKKEEPING_BYTES_MAX", "< 0"),
+        test=f"{_STATE}::test_worker_keeps_a_job_whose_entry_was_given_a_long_tail",
+    ),
+    Mutant(
         "gives a second job to a repeated take",
         Edit(QueueStep._take, "held or ", ""),
         test=f"{_STATE}::test_repeated_take_gets_the_same_job_after_a_restart_and_compaction",

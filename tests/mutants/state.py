@@ -11,7 +11,7 @@ from kvstore.state.auth import Auth
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.operations.increment import IncrementRules
-from kvstore.state.operations.queue import QueueRules, QueueStep
+from kvstore.state.operations.queue import QueueRules
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
@@ -54,7 +54,6 @@ _EDITS: Final = {
     "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
     "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
     "exempts the writes that end a job from every bound": Edit(AlarmTable.admit, "not self.is_overdrawn", "True"),
-    "copies the long tail of an entry at every step": Edit(QueueStep._is_oversized, "> BOOKKEEPING_BYTES_MAX", "< 0"),
 }
 
 MUTANTS = tuple(

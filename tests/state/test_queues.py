@@ -206,12 +206,16 @@ def test_batch_of_a_later_version_is_not_applied(store):
         step(store, "ENQUEUE", batch={"version": LATEST_CLUSTER_VERSION + 1})
 
 
-def test_worker_keeps_a_job_whose_entry_was_given_a_long_tail(store):
+@pytest.mark.parametrize("is_released", [False, True])
+def test_worker_keeps_a_job_whose_entry_was_given_a_long_tail(store, is_released):
     step(store, "ENQUEUE")
     step(store, "TAKE")
     (taken,) = store.range(get(b"q/taken/", b"q/taken0")).kvs
     run(store, put(taken.key, taken.value + bytes(1 << 20)))
     size_bytes = store.size_in_use_bytes()
+    if is_released:
+        step(store, "RELEASE")
+        assert step(store, "TAKE").job_id
     for duration_ms in range(300):
         assert not isinstance(step(store, "RENEW", duration_ms=duration_ms), Rejection)
     assert store.size_in_use_bytes() - size_bytes < 1 << 19

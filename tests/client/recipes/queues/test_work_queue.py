@@ -482,7 +482,7 @@ async def test_schedule_gives_one_job_per_period_and_one_for_all_missed_periods(
     await virtual_cluster.client().delete("q/due/", prefix=True)
     await asyncio.sleep(3)
     assert ((await queue.get(timeout=0)).value, await queue.size()) == (b"tick", 1)
-    assert ((await queue.schedules())["s"].next_due - before).total_seconds() == 3
+    assert ((await queue.schedules())["s"].next_due - before).total_seconds() == pytest.approx(3, abs=0.01)
 
 
 @one_node

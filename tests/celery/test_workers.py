@@ -140,6 +140,20 @@ def test_warm_shutdown_acknowledges_the_running_task_and_returns_the_others(url,
         assert (stats.taken, stats.waiting + site.starts()["prefetched"]) == (0, 1)
 
 
+def test_tasks_that_run_or_wait_for_longer_than_the_ttl_run_once(url, client, tmp_path):
+    queue = client.queue("celery/queues/celery/0")
+    with deploy(url, tmp_path) as site:
+        site.start_worker("a", "-c", "2", "--without-mingle", ttl_s=SHORT_TTL_S)
+        long = site.task("note", "long", wait_for="release").delay()
+        block_until(site.starts)
+        site.task("note", "delayed").apply_async(countdown=2 * SHORT_TTL_S).get(timeout=WAIT_S)
+        block_until(lambda: len(queue) == queue.stats().taken == 1)  # the claim is still being renewed
+        (tmp_path / "release").touch()
+        long.get(timeout=WAIT_S)
+        block_until(lambda: not len(queue))
+        assert site.starts() == {"long": 1, "delayed": 1}
+
+
 def test_thread_pool_with_tls_and_a_login(tmp_path):
     with run_cluster(tmp_path / "cluster", nodes=1, secure=True) as cluster:
         with Client(cluster.endpoints, timeout=WAIT_S, **cluster.client_options) as root:
@@ -180,7 +194,8 @@ def test_no_task_is_lost_when_the_leader_and_the_worker_are_killed(tmp_path):
         block_until(lambda: site.app.control.ping(["doomed@test"]))
         kill(worker)
         site.app.control.revoke("unread mail")
-        worker = site.start_worker("heir", "-c", "2")
+        # After an election, an expired claim is extended by the TTL of the worker that finds it.
+        worker = site.start_worker("heir", "-c", "2", ttl_s=WAIT_S / 3)
         block_until(lambda: site.starts()["long"] >= 2)
         long_starts = site.starts()["long"]
         send_through_a_leader_kill(40)

@@ -2,7 +2,7 @@
 
     python -m tests.celery.upstream [kombu | celery] [arguments of pytest]
 
-The versions are those installed. The tests that the guide lists must fail, and all others must pass.
+The versions are those installed. All tests must pass, except those that the guide lists.
 """
 
 import os

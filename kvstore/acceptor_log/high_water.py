@@ -1,8 +1,8 @@
 """The high-water file: an independent record of where the node's Paxos log ends, used to detect lost writes.
 
 The log is stored in SQLite, which silently discards the tail of its WAL after a flipped bit, and silently opens a
-database whose WAL is missing. A mark that states where the log ends is therefore written here after every SQLite
-commit, before any message that depends on the commit is sent. A database behind this mark has lost data; one ahead of
+database whose WAL is missing. A mark that states where the log ends is therefore written here after every sync of
+the log, before any message that depends on that sync is sent. A database behind this mark has lost data; one ahead of
 it is normal.
 
 Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,

@@ -2,7 +2,11 @@
 
 The log stores promises, votes and learned values in append order. Each record has a *sequence* number, which is
 distinct from its slot: a slot can have several records, and a promise has no slot. A *learned* value is one that a peer
-reported as decided, so storing it is not a vote. A *commit* here is one atomic write to the local disk.
+reported as decided, so storing it is not a vote.
+
+A *commit* is one atomic write to the operating system's cache, which survives the end of the process. A *sync* makes
+all earlier commits survive a power loss. The methods that write do both, unless they are called with `sync=False`. The
+caller then runs `sync`, which is the only method that waits for the disk, on a thread of its choice.
 """
 
 from abc import ABC, abstractmethod
@@ -11,7 +15,7 @@ from dataclasses import replace
 from kvstore.acceptor_log.errors import MissingRecord, WrongCluster
 from kvstore.acceptor_log.index import LogIndex
 from kvstore.acceptor_log.meta import LogMetadata
-from kvstore.acceptor_log.records import LEARN, LogRow, decode_value, verify_checksum
+from kvstore.acceptor_log.records import LEARN, LogRow, build_rows, decode_value, verify_checksum
 from kvstore.acceptor_log.types import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue, LogWrite
@@ -31,6 +35,7 @@ class AcceptorLog(ABC):
         self._index = index
         self._peer_log_sequences = dict(meta.peer_log_sequences)
         self._commits = 0
+        self._synced_sequence = index.sequence  # opening syncs what an earlier process has left in the cache
         self._closed = False
 
     @property
@@ -56,16 +61,38 @@ class AcceptorLog(ABC):
     @property
     def sequence(self) -> int:
         """Sequence number of the last durable record; 0 in a new log."""
-        return self._index.sequence
+        return self._synced_sequence
 
-    @abstractmethod
-    def append(self, write: LogWrite) -> None:
-        """Append the records atomically and return once they are durable.
+    def append(self, write: LogWrite, *, sync: bool = True) -> None:
+        """Append the records atomically.
 
         Raises:
             DiskFull: Nothing was written, and the log remains usable.
             LogWriteFailed: The outcome is unknown, and the process must exit.
         """
+        rows = build_rows(write.records, sequence=self._index.sequence, chain_hash=self._index.chain_hash)
+        assert rows, f"write {write.write_id} has no records"
+        self._commit_rows(rows)
+        for row in rows:
+            self._index.add(row)
+        if sync:
+            self._sync_and_wait()
+
+    @abstractmethod
+    def sync(self) -> None:
+        """Make all commits durable, or raise `LogWriteFailed`. Any thread may call this.
+
+        Until the log's own thread has called `on_synced`, it must neither write nor read records.
+        """
+
+    def on_synced(self) -> None:
+        """Advance `sequence` and the high-water mark after `sync`, or raise `LogWriteFailed`."""
+        self._synced_sequence = self._index.sequence
+        self._write_high_water_mark()
+
+    def _sync_and_wait(self) -> None:
+        self.sync()
+        self.on_synced()
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
         """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
@@ -98,12 +125,14 @@ class AcceptorLog(ABC):
             entries.append(DecidedEntry(slot, row.ballot, decode_value(value)))
         return tuple(entries)
 
-    @abstractmethod
-    def truncate(self, *, first_slot: Slot) -> None:
-        """Durably discard the slots below `first_slot`, keeping the promise. Raises like `append`.
+    def truncate(self, *, first_slot: Slot, sync: bool = True) -> None:
+        """Discard the slots below `first_slot`, keeping the promise. Raises like `append`.
 
         The state machine must already contain those slots durably, since they cannot be replayed afterwards.
         """
+        self._commit_truncation(first_slot)
+        if sync:
+            self._sync_and_wait()
 
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
         """Durably store the cluster that was formed or joined, or raise `WrongCluster` on a conflict. Idempotent."""
@@ -114,17 +143,20 @@ class AcceptorLog(ABC):
             _check_storage_id(cluster_info, self.identity)
             identity = replace(self.identity, cluster_id=cluster_info.cluster_id)
             self._commit_cluster_info(replace(self._meta, identity=identity, cluster_info=cluster_info))
+            self._sync_and_wait()
         elif stored.cluster_id != cluster_info.cluster_id:
             raise WrongCluster("cluster id", stored=stored.cluster_id.hex(), given=cluster_info.cluster_id.hex())
         elif stored != cluster_info:
             raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(cluster_info))
 
-    def store_configuration(self, configuration: ClusterConfiguration) -> None:
-        """Durably store a decided configuration if it is newer than the one in `cluster_info`. Raises like `append`."""
+    def store_configuration(self, configuration: ClusterConfiguration, *, sync: bool = True) -> None:
+        """Store a decided configuration if it is newer than the one in `cluster_info`. Raises like `append`."""
         assert self.cluster_info is not None, "the node has not joined a cluster"
         if configuration.epoch > self.cluster_info.configuration.epoch:
             cluster_info = replace(self.cluster_info, latest_configuration=configuration)
             self._commit_cluster_info(replace(self._meta, cluster_info=cluster_info))
+            if sync:
+                self._sync_and_wait()
 
     def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
         """Remember the sequence number of a peer's last durable record. A later commit or `close` stores the number."""
@@ -156,8 +188,20 @@ class AcceptorLog(ABC):
         """Return a record without verifying it, or None if it is missing."""
 
     @abstractmethod
+    def _commit_rows(self, rows: list[LogRow]) -> None:
+        """Store the next records."""
+
+    @abstractmethod
+    def _commit_truncation(self, first_slot: Slot) -> None:
+        """Replace the records that only the slots below `first_slot` need by a summary, also in the index."""
+
+    @abstractmethod
     def _commit_cluster_info(self, meta: LogMetadata) -> None:
-        """Durably replace the metadata by `meta`, in which only the cluster's id and info have changed."""
+        """Replace the metadata by `meta`, in which only the cluster's id and info have changed."""
+
+    @abstractmethod
+    def _write_high_water_mark(self) -> None:
+        """Record where the log ends. A mark that was ahead of the disk would make a power loss look like corruption."""
 
     @property
     def _has_unstored_peer_sequences(self) -> bool:

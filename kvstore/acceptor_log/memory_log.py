@@ -6,6 +6,7 @@ ways and is verified by the same code. To simulate a crash, drop the log and ope
 
 from dataclasses import dataclass, field, replace
 from random import Random
+from typing import NamedTuple
 
 from kvstore.acceptor_log.errors import DiskFull, WrongNode
 from kvstore.acceptor_log.high_water import HighWaterMark
@@ -18,9 +19,8 @@ from kvstore.acceptor_log.opening import (
     verify_identity_against_mark,
     verify_log,
 )
-from kvstore.acceptor_log.records import LogRow, build_rows
+from kvstore.acceptor_log.records import LogRow
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES, LogStats
-from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import NodeId, Slot
 
 
@@ -45,6 +45,14 @@ class MemoryHighWater:
         self.write_durably(mark)
 
 
+class UnsyncedCommit(NamedTuple):
+    """What a commit has changed, so that a power loss can undo it."""
+
+    previous_meta: LogMetadata
+    added: list[LogRow]
+    deleted: list[LogRow]
+
+
 @dataclass(slots=True)
 class MemoryDisk:
     """The data that survives a crash. `records` is keyed and ordered by sequence; `full` makes every write fail."""
@@ -53,6 +61,16 @@ class MemoryDisk:
     records: dict[int, LogRow] = field(default_factory=dict)
     high_water: MemoryHighWater = field(default_factory=MemoryHighWater)
     full: bool = False
+    unsynced: list[UnsyncedCommit] = field(default_factory=list)
+
+    def lose_power(self, *, surviving_commits: int) -> None:
+        """Undo the commits since the last sync, except for the first few: SQLite's WAL keeps only a prefix."""
+        while len(self.unsynced) > surviving_commits:
+            self.meta, added, deleted = self.unsynced.pop()
+            for row in added:
+                del self.records[row.sequence]
+            self.records = {row.sequence: row for row in deleted} | self.records
+        self.unsynced.clear()
 
     def reset_log(self, node_id: NodeId, *, rng: Random) -> None:
         """Replace the log with an empty one that has a new storage id, like `recovery.reset_log`."""
@@ -62,6 +80,7 @@ class MemoryDisk:
         assert meta is not None, f"cannot identify the disk as node {node_id}'s"
         self.meta = meta
         self.records = {}
+        self.unsynced.clear()
         self.high_water.write_durably(LogIndex(meta.truncated_prefix).high_water_mark(meta.identity))
 
 
@@ -86,6 +105,7 @@ class MemoryAcceptorLog(AcceptorLog):
         index = verify_log(disk.records.values(), truncated_prefix=meta.truncated_prefix, mark=mark)
         identity = replace(meta.identity, incarnation=meta.identity.incarnation + 1)
         disk.meta = replace(meta, identity=identity)
+        disk.unsynced.clear()  # syncs the commits of a process that was killed before their sync
         disk.high_water.write_durably(index.high_water_mark(identity))
         return cls(disk, disk.meta, index)
 
@@ -93,26 +113,23 @@ class MemoryAcceptorLog(AcceptorLog):
         super().__init__(meta, index)
         self._disk = disk
 
-    def append(self, write: LogWrite) -> None:
-        """Append the records atomically."""
-        rows = build_rows(write.records, sequence=self._index.sequence, chain_hash=self._index.chain_hash)
-        assert rows, f"write {write.write_id} has no records"
-        self._begin_commit()
-        for row in rows:
-            self._disk.records[row.sequence] = row
-            self._index.add(row)
+    def sync(self) -> None:
+        """Make all commits survive `MemoryDisk.lose_power`."""
+        self._disk.unsynced.clear()
+
+    def _commit_rows(self, rows: list[LogRow]) -> None:
+        self._begin_commit().added.extend(rows)
+        self._disk.records.update({row.sequence: row for row in rows})
         self._end_commit()
 
-    def truncate(self, *, first_slot: Slot) -> None:
-        """Discard the slots below `first_slot`."""
+    def _commit_truncation(self, first_slot: Slot) -> None:
         before = self._index.truncated_prefix
         end = self._index.last_deletable_sequence(
             first_slot=first_slot, durable_mark_sequence=self._disk.high_water.durable_sequence
         )
-        self._begin_commit()
+        commit = self._begin_commit()
         chain_hash = self._disk.records[end].chain_hash if end > before.sequence else before.chain_hash
-        for sequence in range(before.sequence + 1, end + 1):
-            del self._disk.records[sequence]
+        commit.deleted.extend(self._disk.records.pop(sequence) for sequence in range(before.sequence + 1, end + 1))
         # The summary becomes the new `truncated_prefix`: what the log must remember of the deleted records.
         self._index.truncate(self._index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot))
         self._store(replace(self._meta, truncated_prefix=self._index.truncated_prefix))
@@ -128,6 +145,7 @@ class MemoryAcceptorLog(AcceptorLog):
         if not self._closed:
             self._closed = True
             self._store_peer_sequences()
+            self._sync_and_wait()
 
     def _read(self, sequence: int) -> LogRow | None:
         return self._disk.records.get(sequence)
@@ -137,16 +155,20 @@ class MemoryAcceptorLog(AcceptorLog):
         self._store(meta)
         self._end_commit()
 
-    def _begin_commit(self) -> None:
+    def _begin_commit(self) -> UnsyncedCommit:
         assert not self._closed, "the log is closed"
         assert self._disk.meta is self._meta, f"incarnation {self.identity.incarnation} wrote after a restart"
         if self._disk.full:
             raise DiskFull("a memory disk", reason="simulated full disk")
+        self._disk.unsynced.append(commit := UnsyncedCommit(self._meta, [], []))
+        return commit
 
     def _end_commit(self) -> None:
         self._store_peer_sequences()
-        self._disk.high_water.write(self._index.high_water_mark(self._meta.identity))
         self._commits += 1
+
+    def _write_high_water_mark(self) -> None:
+        self._disk.high_water.write(self._index.high_water_mark(self._meta.identity))
 
     def _store(self, meta: LogMetadata) -> None:
         self._meta = self._disk.meta = meta

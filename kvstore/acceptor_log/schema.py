@@ -20,7 +20,7 @@ from kvstore.acceptor_log.errors import DiskFull, PragmaRejected, UnknownFormat,
 from kvstore.acceptor_log.records import ACCEPT, PROMISE
 from kvstore.paxos.types import NODE_ID_MAX
 from kvstore.system import platform
-from kvstore.system.sqlite import APPLICATION_ID
+from kvstore.system.sqlite import APPLICATION_ID, is_busy, is_disk_full
 
 FORMAT_VERSION = 3
 # Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
@@ -76,7 +76,7 @@ def connect(path: Path) -> sqlite3.Connection:
         PragmaRejected: If its commits would not be durable.
     """
     is_empty = not path.exists() or path.stat().st_size == 0
-    connection = sqlite3.connect(path, timeout=_OPEN_TIMEOUT_S, isolation_level=None)
+    connection = sqlite3.connect(path, timeout=_OPEN_TIMEOUT_S, isolation_level=None, check_same_thread=False)
     try:
         platform.enable_full_fsync(connection)
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
@@ -93,6 +93,11 @@ def connect(path: Path) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
+
+
+def defer_syncs(connection: sqlite3.Connection) -> None:
+    """Let commits return before they are durable. The caller syncs the WAL; a checkpoint still does its own syncs."""
+    set_pragma(connection, "synchronous", value="NORMAL", expected="1")
 
 
 class CheckpointLock:
@@ -215,16 +220,6 @@ def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
     """Return SQLite's error message on a single line."""
     message = error.object.decode(errors="replace") if isinstance(error, UnicodeDecodeError) else str(error)
     return " ".join(message.split())
-
-
-def is_disk_full(error: Exception) -> bool:
-    """Return whether the database, its WAL or the WAL's index could not grow."""
-    return getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
-
-
-def is_busy(error: Exception) -> bool:
-    """Return whether another connection held a lock for longer than the timeout."""
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
 
 
 def close_if_unread(connection: sqlite3.Connection) -> bool:

@@ -1,13 +1,15 @@
 """The production acceptor log: append-only records in SQLite, verified in full at every start.
 
-Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
-how far the log has been written (the *mark*), so that the next start can detect lost records.
+A commit is one SQLite transaction, which goes to the write-ahead log (WAL). A sync is one fdatasync of that file,
+followed by an update of the high-water file. That file records how far the log has been written (the *mark*), so that
+the next start can detect lost records.
 
 The database also stores the *peer sequences*: the highest sequence that each peer has reported for its own log. A peer
 that later reports a lower one has lost data.
 """
 
 import logging
+import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -38,11 +40,12 @@ from kvstore.acceptor_log.opening import (
     verify_identity_against_mark,
     verify_log,
 )
-from kvstore.acceptor_log.records import LogRow, build_rows
-from kvstore.acceptor_log.schema import is_busy, is_disk_full, translate_errors
+from kvstore.acceptor_log.records import LogRow
+from kvstore.acceptor_log.schema import translate_errors
 from kvstore.acceptor_log.types import LogStats
-from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import NodeId, Slot
+from kvstore.system import platform
+from kvstore.system.sqlite import is_busy, is_disk_full, restart_wal
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +57,7 @@ _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a
 
 
 class SqliteAcceptorLog(AcceptorLog):
-    """An `AcceptorLog` in a data directory. Create it with `open`, and use it only on the thread that opened it."""
+    """An `AcceptorLog` in a data directory. Create it with `open`, and use it on one thread at a time."""
 
     @classmethod
     def open(cls, directory: Path, *, node_id: NodeId) -> Self:
@@ -97,6 +100,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 high_water = HighWaterFile(data.high_water)
                 undo.callback(high_water.close)
                 log = cls(data, connection, high_water, meta, index)
+                undo.callback(log._close_wal)
                 log._begin_incarnation()
             undo.pop_all()
             return log
@@ -114,7 +118,9 @@ class SqliteAcceptorLog(AcceptorLog):
         self._connection = connection
         self._high_water = high_water
         self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
+        self._wal_fd = os.open(data.acceptor_db_wal, os.O_RDWR)  # SQLite holds no lock on it that closing could drop
         self._wal_bytes = 0
+        self._has_released_pages = False  # the file shrinks only at a checkpoint
         self._blocked_wal_bytes = 0  # written since the last complete checkpoint
         self._replaced_connections: list[sqlite3.Connection] = []  # to former files that still have readers
         self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
@@ -125,27 +131,26 @@ class SqliteAcceptorLog(AcceptorLog):
         """The start of the log, and one past its highest recorded slot."""
         return self._index.truncated_prefix.first_slot, self._index.slots.end
 
-    def append(self, write: LogWrite) -> None:
-        """Commit the records and advance the high-water mark. See `AcceptorLog.append` for errors."""
-        index = self._index
-        rows = build_rows(write.records, sequence=index.sequence, chain_hash=index.chain_hash)
-        assert rows, f"write {write.write_id} has no records"
-        self._insert(rows)  # the fsync: with `synchronous=FULL`, SQLite syncs its write-ahead log in every commit
-        if (missing := self.directory.find_missing()) is not None:
-            self._failure = "it has been deleted or moved"
-            raise LogWriteFailed(missing, reason=self._failure)
-        size = 0
-        for row in rows:
-            index.add(row)
-            size += _ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value))
-        self._write_high_water_mark()
-        # An estimate: each commit rewrites the last page, and adding pages rewrites three more that refer to them.
-        self._wal_bytes += schema.PAGE_BYTES + size + 3 * min(size, schema.PAGE_BYTES)
-        if self._wal_bytes >= schema.CHECKPOINT_BYTES:
+    def sync(self) -> None:
+        """Sync the WAL, and copy it into the database if it has grown long."""
+        self._sync_wal()
+        if self._has_released_pages or self._wal_bytes >= schema.CHECKPOINT_BYTES:
             self._checkpoint()
 
-    def truncate(self, *, first_slot: Slot) -> None:
-        """Discard the slots below `first_slot`, keeping the promise and the last deleted sequence and chain hash."""
+    def _sync_wal(self) -> None:
+        try:
+            platform.fdatasync(self._wal_fd)
+        except OSError as error:
+            self._failure = error.strerror or str(error)
+            raise LogWriteFailed(self.directory.acceptor_db, reason=self._failure) from error
+
+    def _commit_rows(self, rows: list[LogRow]) -> None:
+        self._insert(rows)
+        size = sum(_ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value)) for row in rows)
+        # An estimate: each commit rewrites the last page, and adding pages rewrites three more that refer to them.
+        self._wal_bytes += schema.PAGE_BYTES + size + 3 * min(size, schema.PAGE_BYTES)
+
+    def _commit_truncation(self, first_slot: Slot) -> None:
         index = self._index
         # Records after the last synced mark must stay, because a restart may have to verify the log against that mark.
         end = index.last_deletable_sequence(
@@ -160,16 +165,14 @@ class SqliteAcceptorLog(AcceptorLog):
             write_truncated_prefix(self._connection, truncated_prefix)
         index.truncate(truncated_prefix)
         self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
-        self._write_high_water_mark()
         with translate_errors(self.directory.acceptor_db):
             pages_to_release = schema.count_pages_to_release(self._connection)
         if pages_to_release:
             with suppress(DiskFull), self._transaction():  # the next truncation tries again
                 for _ in range(pages_to_release):
                     self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases one page per call
+            self._has_released_pages = True
         self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
-        if pages_to_release or self._wal_bytes >= schema.CHECKPOINT_BYTES:
-            self._checkpoint()
 
     def stats(self) -> LogStats:
         """Return size and commit counters."""
@@ -177,7 +180,7 @@ class SqliteAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Store pending peer sequences, close the files and unlock the directory. Idempotent."""
+        """Store pending peer sequences, sync, close the files and unlock the directory. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -185,10 +188,14 @@ class SqliteAcceptorLog(AcceptorLog):
             steps.callback(self.directory.unlock)
             steps.callback(self._close_connections)
             steps.callback(self._high_water.close)
-            if self._has_unstored_peer_sequences and self._failure is None:
+            if self._failure is not None:
+                return
+            if self._has_unstored_peer_sequences:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
                     pass  # The commit stores the peer sequences. Without them, a peer's data loss may go unnoticed.
+            self._sync_wal()
+            self._high_water.write(self._index.high_water_mark(self._meta.identity))
 
     def abandon(self) -> None:
         """Close the files without committing anything more, as a process crash would. Idempotent."""
@@ -205,6 +212,10 @@ class SqliteAcceptorLog(AcceptorLog):
             connection.close()
         for lock in self._checkpoint_locks.values():
             lock.close()
+        self._close_wal()
+
+    def _close_wal(self) -> None:
+        os.close(self._wal_fd)
 
     def _lock_checkpoints(self) -> None:
         if self._connection not in self._checkpoint_locks:
@@ -214,8 +225,9 @@ class SqliteAcceptorLog(AcceptorLog):
     def _begin_incarnation(self) -> None:
         self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
-        with self._transaction():
+        with self._transaction():  # its sync also covers the commits of a process that was killed before their own
             write_identity(self._connection, self._meta.identity)
+        schema.defer_syncs(self._connection)
         self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
         self._lock_checkpoints()
         self._high_water.start_sync_thread()
@@ -225,10 +237,9 @@ class SqliteAcceptorLog(AcceptorLog):
         with self._transaction():
             write_cluster_info(self._connection, meta.cluster_info)
         self._meta = replace(self._meta, identity=meta.identity, cluster_info=meta.cluster_info)
-        self._write_high_water_mark()
 
     def _insert(self, rows: list[LogRow]) -> None:
-        """Commit and sync `rows`. One row needs no BEGIN and COMMIT: SQLite commits a lone statement by itself."""
+        """Commit `rows`. One row needs no BEGIN and COMMIT: SQLite commits a lone statement by itself."""
         if len(rows) == 1 and not self._peer_sequences_are_due and self._failure is None:
             assert not self._connection.in_transaction, "the row would not be committed"
             try:
@@ -289,6 +300,10 @@ class SqliteAcceptorLog(AcceptorLog):
             old, self._connection = self._connection, replace_database(copy, path, reopen=lambda: schema.connect(path))
             self._replaced_connections.append(old)
             self._lock_checkpoints()
+            old_wal_fd, self._wal_fd = self._wal_fd, os.open(self.directory.acceptor_db_wal, os.O_RDWR)
+            os.close(old_wal_fd)
+            restart_wal(self._connection)
+            schema.defer_syncs(self._connection)
         except (OSError, sqlite3.Error) as error:
             self._failure = str(error)
             raise LogWriteFailed(path, reason=self._failure) from error
@@ -306,6 +321,9 @@ class SqliteAcceptorLog(AcceptorLog):
         return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
 
     def _write_high_water_mark(self) -> None:
+        if (missing := self.directory.find_missing()) is not None:
+            self._failure = "it has been deleted or moved"
+            raise LogWriteFailed(missing, reason=self._failure)
         try:
             self._high_water.write(self._index.high_water_mark(self._meta.identity))
         except LogWriteFailed as error:
@@ -317,9 +335,10 @@ class SqliteAcceptorLog(AcceptorLog):
         for closed in self._checkpoint_locks.keys() - {self._connection, *self._replaced_connections}:
             self._checkpoint_locks.pop(closed).close()
         self._blocked_wal_bytes += self._wal_bytes
-        self._wal_bytes = 0
+        self._wal_bytes, self._has_released_pages = 0, False
         try:
             busy, frames, copied_frames = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+            restart_wal(self._connection)
         except sqlite3.Error as error:
             if is_disk_full(error):
                 return  # The commit is durable in the WAL; a later write may raise DiskFull.

@@ -366,7 +366,7 @@ class Service:
 
         def try_to_delete_all() -> Resumable[bool]:
             while store.collect_garbage(rows_max=_GC_STEP_ROWS):
-                if store.is_garbage_needed_by_reads:
+                if store.is_garbage_collection_blocked:
                     return False
                 yield _GC_STEP_ROWS
             return True

@@ -49,7 +49,8 @@ class Acceptor:
     def on_prepare(self, sender: AcceptorId, message: Prepare, *, decided_end: Slot) -> bool:
         """Run phase 1b: promise the ballot and report one page of votes. Return False if no promise is made."""
         if message.ballot < self.promised:
-            self._outbox.send(sender, Nack(self.promised))
+            # If the promise is to this node, its Prepare waits for the disk. An earlier Nack would start a duel.
+            self._outbox.send_when_durable(sender, Nack(self.promised))
             return False
         self._promise(message.ballot)
         entries, next_page_start = self._read_page(max(message.page_start, decided_end))

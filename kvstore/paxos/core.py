@@ -102,6 +102,7 @@ class Paxos:
         )
         self._follower = Follower(
             config,
+            barrier=self._barrier,
             outbox=self._outbox,
             acceptor=self._acceptor,
             learner=self._learner,
@@ -204,8 +205,11 @@ class Paxos:
     def on_persisted(self, write_id: WriteId, now: float) -> None:
         """Report that all writes up to and including `write_id` are durable."""
         self._advance_clock(now)
+        durable_promise = self._barrier.durable_promise
         for to, message in self._barrier.on_persisted(write_id):
             self._outbox.send(to, message)
+        if self._barrier.durable_promise > durable_promise and self._election.leader is None:
+            self._election.on_promise_durable(self._now)
         self._make_progress()
 
     def on_snapshot_installed(
@@ -454,6 +458,10 @@ class Paxos:
             election.restart_timer(Delay.CAMPAIGN, self._now)
 
     def _on_election_timeout(self) -> None:
+        if self._acceptor.promised > self._barrier.durable_promise:
+            # A further ballot would only wait for the same disk.
+            self._election.restart_timer(Delay.CAMPAIGN, self._now)
+            return
         was_candidate = self._proposer.role is Role.CANDIDATE
         if was_candidate:
             self._proposer.step_down(self._now)

@@ -133,6 +133,11 @@ class DurabilityBarrier:
         """Return whether the caller has reported this write as durable."""
         return write_id <= self._durable_write_id
 
+    @property
+    def is_syncing(self) -> bool:
+        """Whether any record is not durable yet."""
+        return not self.is_durable(self.latest_write_id)
+
     def hold(self, to: AcceptorId, message: Message) -> bool:
         """Hold `message` until all records so far are durable. Return False, holding nothing, if they already are."""
         write_id = self.latest_write_id

@@ -137,6 +137,7 @@ class MemberReport(NamedTuple):
     decided_end: Slot
     lag_slots: int
     context: bytes  # the member's `Paxos.context`
+    is_syncing: bool = False  # its votes may be waiting for its disk
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,6 +99,10 @@ class Election:
         self.pre_votes = None
         self.deadline = now + self._draw_s(delay)
 
+    def on_promise_durable(self, now: float) -> None:
+        """Leave the candidate a whole timeout to win, because only now can it get this node's promise."""
+        self.deadline = max(self.deadline, now + self._timeouts.election_timeout_s)
+
     def _draw_s(self, delay: Delay) -> float:
         lowest, highest, unit = delay.value
         factor: float = self._rng.uniform(lowest, highest)

@@ -2,6 +2,7 @@
 
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.catch_up import CatchUpScheduler
+from kvstore.paxos.durability import DurabilityBarrier
 from kvstore.paxos.effects import Outbox, Role
 from kvstore.paxos.election import Delay, Election
 from kvstore.paxos.learner import Learner
@@ -26,6 +27,7 @@ class Follower:
         self,
         config: PaxosConfig,
         *,
+        barrier: DurabilityBarrier,
         outbox: Outbox,
         acceptor: Acceptor,
         learner: Learner,
@@ -36,6 +38,7 @@ class Follower:
     ) -> None:
         self._config = config
         self._acceptor_id = config.acceptor_id
+        self._barrier = barrier
         self._outbox = outbox
         self._acceptor = acceptor
         self._learner = learner
@@ -79,7 +82,9 @@ class Follower:
         self.follow(sender, message, now)
         self._timeouts.adopt_leader_estimate(message.round_trip_timeout_s)
         decided_end = self._learner.decided_end
-        reply = HeartbeatReply(message.ballot, message.heartbeat_number, message.sent_at, decided_end, context)
+        reply = HeartbeatReply(
+            message.ballot, message.heartbeat_number, message.sent_at, decided_end, context, self._barrier.is_syncing
+        )
         self._outbox.send(sender, reply)
 
     # Pre-vote (Raft thesis, §9.6)

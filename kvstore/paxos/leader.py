@@ -23,7 +23,7 @@ from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.read_index import PendingReads
 from kvstore.paxos.types import AcceptorId, Configuration, Noop, PaxosConfig, Slot, Value
 
-_VOTE_WAIT_HEARTBEATS: Final = 1.5  # the time that a member gets to write its vote, in heartbeat intervals
+_VOTE_WAIT_HEARTBEATS: Final = 1.5  # how soon a member that did not vote is asked again, in heartbeat intervals
 
 
 @dataclass(slots=True)
@@ -200,7 +200,7 @@ class LeaderState:
         """Return the withheld and the lost Accepts to send to a member that has answered a heartbeat.
 
         A timer alone would repeat Accepts that still wait on a slow link. One counts as lost only if a later heartbeat
-        has arrived, and the member has since had time to write its vote.
+        has arrived, and the member is not waiting for its disk.
         """
         due = []
         for slot, proposal in self.in_flight.items():
@@ -209,6 +209,8 @@ class LeaderState:
             if member in proposal.sent_after:
                 if reply.heartbeat_number <= proposal.sent_after[member]:
                     continue  # the Accept may still be on its way
+                if reply.is_syncing:
+                    continue  # so may the vote
                 proposal.resend_at.setdefault(member, now + _VOTE_WAIT_HEARTBEATS * self._config.heartbeat_s)
                 if now < proposal.resend_at[member]:
                     continue
@@ -253,7 +255,7 @@ class LeaderState:
         if reply.heartbeat_number >= follower.acked_heartbeat:
             follower.acked_heartbeat = reply.heartbeat_number
             lag_slots = max(0, decided_end - reply.decided_end)
-            follower.report = MemberReport(reply.sent_at, reply.decided_end, lag_slots, reply.context)
+            follower.report = MemberReport(reply.sent_at, reply.decided_end, lag_slots, reply.context, reply.is_syncing)
 
     def acked_heartbeats(self) -> dict[AcceptorId, int]:
         """Return the number of the latest heartbeat that each follower has answered."""

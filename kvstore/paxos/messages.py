@@ -107,13 +107,17 @@ class Heartbeat:
 
 @immutable
 class HeartbeatReply:
-    """Confirms that the sender has promised no ballot above the leader's."""
+    """Confirms that the sender has promised no ballot above the leader's.
+
+    `is_syncing` says that the sender has records that are not durable yet, so votes may still follow.
+    """
 
     ballot: Ballot
     heartbeat_number: int
     sent_at: float
     decided_end: Slot
     context: bytes = b""  # the sender's `Paxos.context`
+    is_syncing: bool = False
 
 
 @immutable

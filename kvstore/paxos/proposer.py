@@ -70,6 +70,7 @@ class Proposer:
         self.role = Role.FOLLOWER
         self.phase_one: PhaseOne | None = None  # of a candidate or a leader
         self.leader_state: LeaderState | None = None
+        self._campaign_started_at = -inf
         self._next_proposal_id = 1
         self._next_read_id = 1
 
@@ -97,6 +98,7 @@ class Proposer:
         decided_end = self._learner.decided_end
         self.role = Role.CANDIDATE
         self.phase_one = PhaseOne(ballot, decided_end)
+        self._campaign_started_at = now
         self._election.set_leader(None, ballot)
         self._election.restart_timer(Delay.CAMPAIGN, now)
         self._detector.suspect(*self._detector.alive(now))  # only signs of life in the new ballot count
@@ -140,6 +142,8 @@ class Proposer:
             self._outbox.send(sender, Prepare(phase_one.ballot, next_page_start))
         elif self.role is Role.CANDIDATE and self._is_quorum(phase_one.promised_by):
             self._become_leader(phase_one, now)
+        elif self.role is Role.CANDIDATE and sender == self._acceptor_id:
+            self._election.deadline += now - self._campaign_started_at  # the others' disks may be as slow as this one
 
     def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
         self.role = Role.LEADER
@@ -272,7 +276,13 @@ class Proposer:
         leader_state = self.leader_state
         if leader_state is None:
             return None
-        own = MemberReport(sent_at=inf, decided_end=self._learner.decided_end, lag_slots=0, context=context)
+        own = MemberReport(
+            sent_at=inf,
+            decided_end=self._learner.decided_end,
+            lag_slots=0,
+            context=context,
+            is_syncing=self._barrier.is_syncing,
+        )
         return ClusterProgress(
             reports=leader_state.reports() | {self._acceptor_id: own},
             alive={self._acceptor_id, *self._detector.alive(now)},

@@ -85,13 +85,11 @@ class Applier:
         self.unpersisted_configuration_slot: float = self._schedule.newest.from_slot
         """The slot at which the newest configuration takes effect, or inf once all earlier slots are synced to disk."""
 
-    def persist_configuration(self) -> None:
-        """Sync the store to disk up to the slot at which the newest configuration takes effect, and say so.
+    def on_configuration_persisted(self) -> None:
+        """Report that the store is on disk up to the slot at which the newest configuration takes effect.
 
-        The leader holds back the next membership change until a quorum reports having done this.
+        The leader holds back the next membership change until a quorum has reported this.
         """
-        if self._store.durable_end < self.unpersisted_configuration_slot:
-            self._store.checkpoint()
         publish(self._paxos, durable_epoch=self._schedule.newest.configuration.epoch)
         self.unpersisted_configuration_slot = inf
 
@@ -129,7 +127,7 @@ class Applier:
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
 
     def apply(self) -> int:
-        """Work on the backlog until it is empty or this iteration's budget is spent.
+        """Work on the backlog until it is empty or this iteration's budget is spent. A checkpoint allows none.
 
         Returns:
             The size in bytes of the batches that were completed.
@@ -137,6 +135,9 @@ class Applier:
         Raises:
             StateCorrupt: If the database is corrupt or differs from that of a majority.
         """
+        if self._store.is_checkpointing:
+            self._scan_new_backlog_slots()
+            return 0
         budget = self._config.apply_work_max
         size_bytes = 0
         resumed, self._suspended = self._suspended, None

@@ -58,7 +58,7 @@ class ReplicaConfig:
         raises_quota_alarm: If false, a quota only rejects what does not fit, so writes resume once there is room.
         apply_work_max: Limit on the work of applying slots in one event loop iteration. One unit is about the cost of
             writing a small database row.
-        backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
+        backlog_bytes_max: Size of the slots that wait to be applied, or to be logged, at which no more are accepted.
     """
 
     acceptor_id: AcceptorId

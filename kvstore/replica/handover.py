@@ -3,8 +3,9 @@
 Followers replace a leader only when its heartbeats stop, so a leader that can send heartbeats but do little else has
 to notice that itself. It hands over to a live, caught-up voter for one of three reasons:
 
-- It is *stuck*: a quorum answers its heartbeats, yet no slot is decided.
-- It is impaired, for example by a slow disk, and that voter is healthy.
+- It is *stuck*: a quorum answers its heartbeats and is not waiting for its disks, yet no slot is decided.
+- It is impaired, for example by a slow disk, while that voter is healthy and so is a quorum. Trouble that hits every
+  node is reported a little later by the followers, so this must have held for half an election timeout.
 - That voter is healthy and has a higher priority. Elections ignore priorities, so that a preferred node that is down
   delays nobody.
 
@@ -54,7 +55,7 @@ class Handover:
         self._priority = priority
         self.impairment = Impairment.NONE
         self._leader_context = b""  # of the latest leader, which may be this node
-        self._preferred_since: dict[AcceptorId, float] = {}  # the fit voters with a higher priority
+        self._preferred_since: dict[AcceptorId, float] = {}  # the voters that would do better than this leader
         self._no_progress_until = -inf
         self._handed_over_at = -inf
         self._backoff = 1
@@ -110,15 +111,19 @@ class Handover:
             if voter in states and progress.reports[voter].lag_slots <= _SUCCESSOR_LAG_SLOTS_MAX
         ]
         fit = [voter for voter in caught_up if not states[voter].impairment]
-        since = {v: self._preferred_since.get(v, now) for v in fit if states[v].priority > self._priority}
-        self._preferred_since = since
+        is_impaired = bool(states[self._paxos.config.acceptor_id].impairment)
+        if is_impaired:
+            preferred = fit if self.has_healthy_quorum else []
+        else:
+            preferred = [voter for voter in fit if states[voter].priority > self._priority]
+        since = self._preferred_since = {voter: self._preferred_since.get(voter, now) for voter in preferred}
 
         is_stuck = self._is_stuck(progress, wait_s)
-        is_impaired = bool(states[self._paxos.config.acceptor_id].impairment)
         if is_stuck:
             candidates = caught_up
         elif is_impaired:
-            candidates = fit if now - self._handed_over_at >= wait_s else []
+            is_due = now - min(since.values(), default=now) >= timeout_s / 2 and now - self._handed_over_at >= wait_s
+            candidates = preferred if is_due else []
         elif now - min(since.values(), default=now) >= wait_s:
             # A better voter whose first reply merely came a little later saves a second transfer.
             candidates = [voter for voter in since if now - since[voter] > wait_s - timeout_s]
@@ -136,13 +141,14 @@ class Handover:
     def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
         """Return whether a quorum that could vote answered heartbeats `wait_s` after the last sign of progress.
 
-        A follower that lags may be unable to vote yet. Another leader would have to wait for it too.
+        A member that lags or waits for its disk may be unable to vote yet. Another leader would wait for it too.
         """
         if progress.waiting_since is None:
             return False
         answered = progress.replied_since(progress.waiting_since + wait_s)
-        able = [member for member in answered if progress.reports[member].decided_end >= self._paxos.decided_end]
-        return len(able) > 1 and self._is_quorum(able)  # the leader itself is always among them
+        reports, decided_end = progress.reports, self._paxos.decided_end
+        able = [m for m in answered if reports[m].decided_end >= decided_end and not reports[m].is_syncing]
+        return len(able) > 1 and self._is_quorum(able)  # a leader that is alone has nobody to hand over to
 
     def _is_quorum(self, members: list[AcceptorId]) -> bool:
         return all(is_quorum(entry.configuration, members) for entry in self._paxos.configurations())

@@ -3,6 +3,8 @@
 An impaired node *steps aside* while the healthy voters form a quorum without it: it gives up leadership and sends
 clients elsewhere, but votes for as long as it can. If they do not, the node is needed and carries on. If it is also
 short of disk space, the leader raises NOSPACE, so that the remaining space is kept for deletes and compaction.
+
+A disk that stalls once only costs a node its leadership. The node serves its clients with the votes of the others.
 """
 
 from collections.abc import Callable
@@ -19,11 +21,12 @@ from kvstore.replica.membership.member_state import Impairment, MemberState
 from kvstore.state.store import Store
 
 _OUT_OF_DISK: Final = (Impairment.LOW_DISK_SPACE, Impairment.NO_ROOM_FOR_SNAPSHOT)
-_SLOW_WRITES_MIN: Final = 3  # in a row; one stall is no reason to distrust a disk
+_OF_DISK: Final = {Impairment.LOW_DISK_SPACE, Impairment.SLOW_DISK, Impairment.STALLED_DISK}
+_SLOW_SYNCS_MIN: Final = 3  # in a row; one stall is no reason to distrust a disk
 # Durations in election timeouts.
-_SLOW_WRITE_TIMEOUTS: Final = 0.25
-_SLOW_WRITES_TOTAL_TIMEOUTS: Final = 2
-_SLOW_DISK_TIMEOUTS: Final = 10  # how long a disk counts as slow after such a series of writes
+_SLOW_SYNC_TIMEOUTS: Final = 0.25
+_SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2
+_SLOW_DISK_TIMEOUTS: Final = 10  # how long a disk counts as slow after such a series of syncs
 
 
 class HealthStatus(NamedTuple):
@@ -35,8 +38,8 @@ class HealthStatus(NamedTuple):
 
     @property
     def turns_clients_away(self) -> bool:
-        """Whether clients would wait in vain here. A node that is only low on space still answers them promptly."""
-        return self.has_stepped_aside and self.impairments != (Impairment.LOW_DISK_SPACE,)
+        """Whether clients would wait in vain here. A node whose disk is slow or nearly full still answers them."""
+        return self.has_stepped_aside and not _OF_DISK.issuperset(self.impairments)
 
 
 class Health:
@@ -50,7 +53,7 @@ class Health:
         self._timeout_s = paxos.config.election_timeout_s
         self.status = HealthStatus()
         self._reasons: dict[Impairment, str] = {}
-        self._slow_writes, self._slow_writes_s = 0, 0.0
+        self._slow_syncs, self._slow_syncs_s = 0, 0.0
         self._slow_disk_until = -inf
         self._submitted: list[int] = []
         self._resubmit_at = -inf
@@ -63,30 +66,31 @@ class Health:
             self._reasons[impairment] = reason
         self._handover.impairment = min(self._reasons, default=Impairment.NONE)
 
-    def on_log_write(self, duration_s: float, now: float) -> None:
-        """Record how long a log write took. The node's loop waits for each one, so a slow leader delays everybody."""
-        if duration_s < _SLOW_WRITE_TIMEOUTS * self._timeout_s:
-            self._slow_writes, self._slow_writes_s = 0, 0.0
+    def on_log_sync(self, duration_s: float, now: float) -> None:
+        """Record how long a sync of the log took. A slow leader delays everybody while it checkpoints its state."""
+        if duration_s < _SLOW_SYNC_TIMEOUTS * self._timeout_s:
+            self._slow_syncs, self._slow_syncs_s = 0, 0.0
             return
-        self._slow_writes += 1
-        self._slow_writes_s += duration_s
-        if (
-            self._slow_writes >= _SLOW_WRITES_MIN
-            and self._slow_writes_s >= _SLOW_WRITES_TOTAL_TIMEOUTS * self._timeout_s
-        ):
+        self._slow_syncs += 1
+        self._slow_syncs_s += duration_s
+        if self._slow_syncs >= _SLOW_SYNCS_MIN and self._slow_syncs_s >= _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
             self._slow_disk_until = now + _SLOW_DISK_TIMEOUTS * self._timeout_s
-            mean_ms = 1000 * self._slow_writes_s / self._slow_writes
-            self.set_impairment(Impairment.SLOW_DISK, f"the disk is slow: log writes take {mean_ms:.0f} ms each")
+            mean_ms = 1000 * self._slow_syncs_s / self._slow_syncs
+            self.set_impairment(Impairment.SLOW_DISK, f"the disk is slow: syncs take {mean_ms:.0f} ms each")
 
-    def run(self, now: float) -> None:
-        """Update `status` and the alarm."""
+    def run(self, now: float, *, waiting_for_disk_since: float) -> None:
+        """Update `status` and the alarm. `waiting_for_disk_since` is inf if no sync or checkpoint is in progress."""
         paxos = self._paxos
+        is_stalled = now - waiting_for_disk_since >= self._timeout_s
+        reason = f"the disk has stalled: a sync is taking more than {self._timeout_s:g} s"
+        self.set_impairment(Impairment.STALLED_DISK, reason if is_stalled else None)
         if now >= self._slow_disk_until:
             self.set_impairment(Impairment.SLOW_DISK, None)
         reasons = dict(sorted(self._reasons.items()))
         if self._handover.made_no_progress(now):
             reasons[Impairment.NO_PROGRESS] = "as leader, it got nothing decided although a quorum answered heartbeats"
-        has_stepped_aside = bool(reasons) and self._handover.has_healthy_quorum and not paxos.is_leader
+        has_reason = bool(reasons.keys() - {Impairment.STALLED_DISK})
+        has_stepped_aside = has_reason and self._handover.has_healthy_quorum and not paxos.is_leader
         self.status = HealthStatus(tuple(reasons), "; ".join(reasons.values()), has_stepped_aside)
         if (progress := paxos.progress()) is not None:
             self._update_alarm(progress, now)

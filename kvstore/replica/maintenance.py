@@ -135,21 +135,23 @@ class GarbageCollectionScheduler:
         self._key_change_count = store.key_change_count  # its growth measures the write rate
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
 
-    def run_due(self, now: float) -> None:
-        """Run one step if due. Steps grow with the write rate, so that collection also finishes on a busy replica."""
+    def run_due(self, now: float) -> bool:
+        """Run one step if due, and return whether it was the last one.
+
+        Steps grow with the write rate, so that collection also finishes on a busy replica.
+        """
         store = self._store
         if store.compacted_revision != self._compacted_revision:
             self._compacted_revision, self._key_change_count = store.compacted_revision, store.key_change_count
             # Delay the first step, which could delete just-applied changes that watchers have yet to read.
             self.next_deadline = now + _GC_INTERVAL_S
         if now < self.next_deadline:
-            return
+            return False
         new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
         self._key_change_count = store.key_change_count
         more = store.collect_garbage(rows_max=_GC_ROWS + new_rows) or store.vacuum(pages_max=_VACUUM_PAGES_MAX)
         self.next_deadline = now + _GC_INTERVAL_S if more else inf
-        if not more:
-            store.checkpoint()  # the file shrinks only at a checkpoint of SQLite's WAL
+        return not more
 
 
 class MaintenanceScheduler:
@@ -163,6 +165,7 @@ class MaintenanceScheduler:
 
     Attributes:
         due_at: When to call `prepare_truncation` and `run_due`.
+        needs_checkpoint: Whether to call `begin_checkpoint`.
     """
 
     def __init__(
@@ -243,19 +246,33 @@ class MaintenanceScheduler:
         self.due_at = -inf
 
     def prepare_truncation(self) -> Slot | None:
-        """Return the log's new first slot, if any, after making the effects of all earlier slots durable."""
+        """Return the log's new first slot, if it has one and the effects of all earlier slots are durable."""
         target = self.log_retention.first_slot
         if target == self._truncation_target:
             return None
-        self._truncation_target = target
         if target > self._store.durable_end:
-            self._store.checkpoint()
+            self.needs_checkpoint = True
+            return None
+        self._truncation_target = target
         return target
 
     def run_due(self, now: float) -> None:
-        """Run the due tasks. Never call while a slot is partly applied."""
-        self._collector.run_due(now)
+        """Run the due tasks. Never call during a checkpoint, or while a slot is partly applied."""
+        has_collected_all = self._collector.run_due(now)
         if now >= self._commit_at:
             self._store.commit_to_sqlite()
             self._commit_at, self._uncommitted_bytes = inf, 0
+        if has_collected_all or self._store.is_checkpoint_due():  # the file shrinks only at a checkpoint
+            self.needs_checkpoint = True
         self.due_at = min(self._collector.next_deadline, self._commit_at)
+
+    def begin_checkpoint(self) -> Callable[[], None]:
+        """Commit, and return the job of `Store.begin_checkpoint`."""
+        self.needs_checkpoint = False
+        self._commit_at, self._uncommitted_bytes = inf, 0
+        return self._store.begin_checkpoint()
+
+    def end_checkpoint(self) -> None:
+        """Continue with the tasks that have waited for that job."""
+        self._store.end_checkpoint()
+        self.due_at = -inf

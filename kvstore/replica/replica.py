@@ -2,9 +2,10 @@
 
 Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, appends to the log, applies decided
 slots and responds to clients. It does no network or log I/O itself, but yields each such action as a *step* for its
-caller, the *driver*, to perform. Sending precedes appending so that the followers' disks work in parallel with ours;
-`Paxos` releases only messages that do not depend on a log write still in progress. Messages that had to wait for the
-log, such as a follower's votes, are sent before applying, so that the leader is not kept waiting.
+caller, the *driver*, to perform. Sending precedes appending so that the followers' disks work in parallel with ours.
+
+No step waits for the disk. The driver runs syncs and checkpoints beside the loop, and reports their end like any other
+input. `Paxos` holds back the messages that depend on a sync, such as a follower's votes, until then.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +17,7 @@ from kvproto.command_pb2 import Entry, Origin
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import EffectiveConfiguration, LogWrite
+from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import ClusterProgress, DecidedValue, LeadershipChanged, LogRead, Status
 from kvstore.paxos.messages import (
     Accept,
@@ -27,10 +28,11 @@ from kvstore.paxos.messages import (
     Heartbeat,
     HeartbeatReply,
     Message,
+    Prepare,
     Receiving,
     SnapshotOffer,
 )
-from kvstore.paxos.types import AcceptorId, Ballot, Payload, ProposalId, Slot, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, Payload, ProposalId, Slot
 from kvstore.replica.applier import Applier
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
@@ -39,6 +41,7 @@ from kvstore.replica.handover import Handover, best_successor
 from kvstore.replica.health import Health
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
+from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import (
@@ -58,17 +61,14 @@ from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
 from kvstore.replica.steady_time import SteadyTime
 from kvstore.replica.steps import (
-    AppendLog,
+    CheckpointState,
     FetchSnapshot,
-    MembershipChanged,
     ReadAllowed,
-    ReadLog,
     ReportLeadership,
     Respond,
     Send,
     StateQuarantined,
     Step,
-    TruncateLog,
 )
 from kvstore.replica.stopwatch import Downtime, Stopwatch
 from kvstore.replica.writes import Proposals, WritePipeline
@@ -83,7 +83,6 @@ class _Iteration:
     """Effects that the current or next iteration has yet to process."""
 
     messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
-    log_reads: list[LogRead] = field(default_factory=list)
     decided: list[DecidedValue] = field(default_factory=list)
     lost_proposals: list[ProposalId] = field(default_factory=list)  # this node's proposals that Paxos gave up on
     leadership: LeadershipChanged | None = None
@@ -128,6 +127,8 @@ class Replica:
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
         self._responses = self.writes.responses  # of all kinds, for the next `Respond` step
         self._reads = LinearizableReads(config)
+        self._log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max)
+        self._checkpointing_since = inf
         self._maintenance = MaintenanceScheduler(
             config,
             store,
@@ -172,6 +173,7 @@ class Replica:
             writes=self.writes,
             proposals=self._proposals,
             applier=self._applier,
+            log_queue=self._log_queue,
             reads=self._reads,
             leases=self._leases,
             send=self._send,
@@ -182,7 +184,6 @@ class Replica:
         self._corruption: StateCorrupt | None = None  # set while quarantined
         self._quarantine_reported = False
         self._alarm_decided = False
-        self._persisted_at = -inf
         self._check_at = -inf
         self._iteration = _Iteration()
 
@@ -198,6 +199,8 @@ class Replica:
                 # While backlogged, leave it to retransmission or catch-up to bring these slots again.
                 if not self.is_backlogged:
                     self._paxos.receive(sender, message, now)
+            case Prepare() if self._log_queue.is_full:
+                pass  # the candidate asks again
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
             case Receiving():
@@ -247,10 +250,23 @@ class Replica:
         """Whether this node, as the only voter, has yet to end the leases that ran out while it was down."""
         return self._leases.is_behind_downtime
 
-    def on_persisted(self, write_id: WriteId, now: float) -> None:
-        """Report that an `AppendLog` step is durable. Unlike other inputs, this may be called between steps."""
-        self._persisted_at = now
-        self._paxos.on_persisted(write_id, now)
+    def on_log_synced(self, now: float) -> None:
+        """Report that the sync of the last `SyncLog` step has ended."""
+        self.health.on_log_sync(now - self._log_queue.syncing_since, now)
+        self._log_queue.on_synced(now)
+
+    def on_state_checkpointed(self, _now: float) -> None:
+        """Report that the job of the last `CheckpointState` step has ended."""
+        self._checkpointing_since = inf
+        self._maintenance.end_checkpoint()
+
+    def write_log(self, now: float) -> Iterator[Step]:
+        """Yield the steps that have waited for the log, unless it is being synced. Each iteration calls this.
+
+        A driver that stops calls it once more, so that the log has every slot that the state has applied.
+        """
+        if self._log_queue.has_steps:
+            yield from self._log_queue.take_steps(now)
 
     @property
     def has_unapplied_slots(self) -> bool:
@@ -293,8 +309,8 @@ class Replica:
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether so many decided slots wait to be applied that the replica accepts no further ones."""
-        return self._applier.is_full and self._corruption is None
+        """Whether so many slots wait to be applied or logged that the replica accepts no further ones."""
+        return self._log_queue.is_full or (self._applier.is_full and self._corruption is None)
 
     def link_up(self, acceptor_id: AcceptorId) -> None:
         """Report that a peer has become reachable."""
@@ -333,16 +349,17 @@ class Replica:
             if now >= self._check_at:
                 self._run_periodic_checks(now)
             self._dispatch_requests(now)
-            yield from self._send_and_append()
-            now = max(now, self._persisted_at)  # the log write may have been slow
-            while self._iteration.log_reads:
-                yield ReadLog(self._iteration.log_reads.pop(0))
+            self._collect_effects()
+            if self._iteration.messages:
+                messages, self._iteration.messages = self._iteration.messages, []
+                yield Send(messages)
+            yield from self.write_log(now)
             if self._corruption is not None:
                 yield from self._finish_quarantined(self._corruption, now)
             else:
                 yield from self._apply_and_respond(now)
             if self.membership.has_work:
-                yield from self._report_membership()
+                yield from self._report_membership(now)
         except StateCorrupt as error:
             self.quarantine(error)
 
@@ -353,13 +370,19 @@ class Replica:
         if self._corruption is not None:
             return
         self._keep_steady_time(now)
-        self.health.run(now)
-        if self._paxos.leadership_changed:
+        self.health.run(now, waiting_for_disk_since=min(self._log_queue.syncing_since, self._checkpointing_since))
+        if self._paxos.leadership_changed or self._is_replaying:
             return
         commands = self._maintenance.take_due_commands(now)  # a follower keeps the timers running too
         if self._paxos.is_leader:
             for entry in commands:
                 self.writes.submit_without_deduplication(entry)
+
+    @property
+    def _is_replaying(self) -> bool:
+        """Whether this node, as the only voter, has yet to apply the batches of its previous run."""
+        downtime = self._proposals.stopwatch.downtime
+        return downtime is not None and self.store.applied_end < downtime.batches_end
 
     def _keep_steady_time(self, now: float) -> None:
         steady, paxos, configuration = self._steady, self._paxos, self.membership.configuration
@@ -388,23 +411,12 @@ class Replica:
         else:
             self._router.dispatch(now)
 
-    def _send_and_append(self) -> Iterator[Step]:
-        """Send the messages that are ready, append to the log, and repeat with those that waited for the log."""
-        iteration = self._iteration
-        while True:
-            write = self._collect_effects()
-            if iteration.messages:
-                messages, iteration.messages = iteration.messages, []
-                yield Send(messages)
-            if write is None:
-                return
-            yield AppendLog(write)
-
-    def _report_membership(self) -> Iterator[Step]:
+    def _report_membership(self, now: float) -> Iterator[Step]:
         if results := self.membership.take_results():
             yield Respond(results)
         if (configuration := self.membership.take_new_configuration()) is not None:
-            yield MembershipChanged(configuration)
+            self._log_queue.store_configuration(configuration)
+            yield from self.write_log(now)
 
     def _apply_and_respond(self, now: float) -> Iterator[Step]:
         iteration = self._iteration
@@ -431,25 +443,28 @@ class Replica:
             self._maintenance.on_leadership_changed(now, has_leader=leadership.leader is not None)
             self._check_at = -inf  # at once, because an embedded store may be open only for a moment
             yield ReportLeadership(leadership)
-        if not self.store.is_slot_partly_applied:
+        if not (self.store.is_slot_partly_applied or self.store.is_checkpointing):
             yield from self._maintain(now)
 
     def _maintain(self, now: float) -> Iterator[Step]:
-        """Commit, sync, truncate and collect garbage as due. The store allows these only between slots."""
-        # Sync the store once it reaches the slot at which a new configuration takes effect. The leader starts no
-        # further membership change until a quorum has done so.
-        if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
-            self._applier.persist_configuration()
-        if self._maintenance.needs_checkpoint:
-            self._maintenance.needs_checkpoint = False
-            self.store.checkpoint()
-        if now >= self._maintenance.due_at:
-            # If old slots are due for deletion from the log, this first syncs their effects on the store to disk.
-            first_slot = self._maintenance.prepare_truncation()
+        """Commit, checkpoint, truncate and collect garbage as due. The store allows these only between slots."""
+        maintenance = self._maintenance
+        # The store must reach the disk at the slot where a new configuration takes effect. The leader starts no
+        # further membership change until that holds for a quorum.
+        configuration_slot = self._applier.unpersisted_configuration_slot
+        if self.store.durable_end >= configuration_slot:
+            self._applier.on_configuration_persisted()
+        elif self.store.applied_end >= configuration_slot:
+            maintenance.needs_checkpoint = True
+        if now >= maintenance.due_at:
+            first_slot = maintenance.prepare_truncation()
             if first_slot is not None and first_slot > self._paxos.status().first_slot:
-                yield TruncateLog(first_slot)
-                self._paxos.on_log_truncated(first_slot=first_slot)
-            self._maintenance.run_due(now)  # collects garbage and commits
+                self._log_queue.truncate(first_slot)
+            maintenance.run_due(now)  # collects garbage and commits
+        # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
+        if maintenance.needs_checkpoint and self._log_queue.syncing_since >= now:
+            self._checkpointing_since = now
+            yield CheckpointState(maintenance.begin_checkpoint())
         # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
         if now >= self._corruption_check.recheck_at:
             self._corruption_check.recheck(now)
@@ -477,18 +492,22 @@ class Replica:
 
     def next_deadline(self) -> float:
         """Return when to run the next iteration if no input arrives; -inf means immediately."""
+        if self._log_queue.has_steps:
+            return -inf
         if self._corruption is not None:
             deadline = min(self._paxos.next_deadline(), self._router.next_forward_retry_at())
             return deadline if self._quarantine_reported else -inf
-        if self._iteration.messages or self._applier.has_backlog or self._check_at == -inf:
+        if self._iteration.messages or self._check_at == -inf:
             return -inf
         return min(
             self._router.next_deadline(),
             self._paxos.next_deadline(),
-            self._maintenance.due_at,
-            self._corruption_check.recheck_at,
+            inf if self.store.is_checkpointing else self._next_store_work_at(),
             self.membership.next_deadline() if self.membership.has_work else inf,
         )
+
+    def _next_store_work_at(self) -> float:
+        return -inf if self._applier.has_backlog else min(self._maintenance.due_at, self._corruption_check.recheck_at)
 
     @property
     def promised(self) -> Ballot:
@@ -525,18 +544,19 @@ class Replica:
         """Build the catch-up reply for a `ReadLog` step from the entries that the driver read."""
         return Envelope(read.requester, Decided(entries, self._paxos.status().decided_end))
 
-    def _collect_effects(self) -> LogWrite | None:
-        """Collect the effects of Paxos, and return the records to append to the log, if any."""
+    def _collect_effects(self) -> None:
         effects = self._paxos.take_effects()
         iteration = self._iteration
         iteration.messages += effects.messages
-        iteration.log_reads += effects.log_reads
+        if effects.log_write is not None:
+            self._log_queue.append(effects.log_write)
+        for read in effects.log_reads:
+            self._log_queue.read(read)
         iteration.decided += effects.decided
         iteration.lost_proposals += effects.proposals_lost
         iteration.leadership = effects.leadership_change or iteration.leadership
         if effects.reads_ready or effects.reads_failed:
             self._router.on_read_index_results(effects)
-        return effects.log_write
 
     def _check_digest(self, sender: AcceptorId, digest: StateDigest) -> None:
         if self._corruption is None:
@@ -548,6 +568,8 @@ class Replica:
     def _apply(self, now: float) -> None:
         decided, self._iteration.decided = self._iteration.decided, []
         self._applier.enqueue(decided)
+        if self._is_replaying:
+            self._check_at = -inf  # the checks have waited for these slots
         timers = self.store.timers
         started_at = timers.clock()
         size_bytes = self._applier.apply()

@@ -17,6 +17,7 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
+from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply, RenewLeases, RenewLeasesReply
 from kvstore.replica.write_queue import ReceivedForward
 from kvstore.replica.writes import Proposals, WritePipeline
@@ -35,6 +36,7 @@ class Router:
         writes: WritePipeline,
         proposals: Proposals,
         applier: Applier,
+        log_queue: LogQueue,
         reads: LinearizableReads,
         leases: LeaseManager,
         send: Callable[[AcceptorId, Forward | ForwardRejected | ReadIndex | ReadIndexReply], None],
@@ -44,6 +46,7 @@ class Router:
         self._writes = writes
         self._proposals = proposals
         self._applier = applier
+        self._log_queue = log_queue
         self._reads = reads
         self._leases = leases
         self._renewals = leases.renewals
@@ -149,9 +152,13 @@ class Router:
     def _propose(self, now: float) -> None:
         if self._leases.next_proposal_at() <= now and self._paxos.proposal_capacity:
             self._leases.propose_due(now)
-        # Backpressure: decide slots no faster than they are applied.
-        if self._writes.queue.request_count and not self._applier.has_backlog:
+        if self._writes.queue.request_count and not self._is_behind:
             self._proposals.propose_queued(now)
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether to hold back proposals, so that slots are decided no faster than they are applied and logged."""
+        return self._applier.has_backlog or self._log_queue.is_full
 
     def flush_writes(self, now: float) -> None:
         """Propose or forward all queued writes at once.
@@ -184,10 +191,10 @@ class Router:
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         has_writes = self._writes.queue.request_count > 0
-        deadline = self._proposals.next_proposal_at() if has_writes else inf
+        deadline = self._proposals.next_proposal_at() if has_writes and not self._is_behind else inf
         if self._paxos.is_leader:
             deadline = min(deadline, self._next_lease_proposal_at())
-        if self._writes.forwards.unanswered:
+        if self._writes.forwards.unanswered and not self._applier.has_backlog:
             deadline = min(deadline, self.next_forward_retry_at())
         if self._awaits_reply:
             deadline = min(deadline, self._next_reply_timeout_at())

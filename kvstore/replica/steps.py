@@ -6,7 +6,7 @@ such as etcdctl.
 The classes that are created for every request are not frozen, because frozen dataclasses are much slower to create.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -30,9 +30,21 @@ class Send:
 
 @dataclass(slots=True)
 class AppendLog:
-    """Make `write` durable, then call `Replica.on_persisted`. Writes must become durable in order."""
+    """Append `write` to the log, without a sync."""
 
     write: LogWrite
+
+
+@dataclass(slots=True)
+class SyncLog:
+    """Start to sync the log, and call `Replica.on_log_synced` when that has ended. No step uses the log until then."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointState:
+    """Start `job`, which waits for the disk, and call `Replica.on_state_checkpointed` when it has ended."""
+
+    job: Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +56,7 @@ class ReadLog:
 
 @dataclass(frozen=True, slots=True)
 class TruncateLog:
-    """Delete the slots below `first_slot`. They have been applied, and the resulting state is on disk."""
+    """Delete the slots below `first_slot`, without a sync. They are applied, and the resulting state is on disk."""
 
     first_slot: Slot
 
@@ -136,7 +148,7 @@ class ReportLeadership:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChanged:
-    """Store `configuration` with the log and connect to its members.
+    """Store `configuration` with the log, without a sync, and connect to its members.
 
     A configuration holds the member list and the cluster version. Exit if this node was removed or replaced, or does
     not support that version.
@@ -145,5 +157,7 @@ class MembershipChanged:
     configuration: ClusterConfiguration
 
 
-RareStep = ReadLog | ReportLeadership | TruncateLog | FetchSnapshot | StateQuarantined | MembershipChanged
-Step = Send | AppendLog | Respond | RareStep
+RareStep = (
+    ReadLog | ReportLeadership | TruncateLog | CheckpointState | FetchSnapshot | StateQuarantined | MembershipChanged
+)
+Step = Send | AppendLog | SyncLog | Respond | RareStep

@@ -116,7 +116,7 @@ class ServerMetrics(Collector):
             ("kvstore_disk_free_min_bytes", "Free space below which the node steps aside.", config.disk_free_min_bytes),
         )
         for name, description, histogram in (
-            ("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it.", timers.log_sync),
+            ("etcd_disk_wal_fsync_duration_seconds", "Time to sync the log.", timers.log_sync),
             ("etcd_disk_backend_commit_duration_seconds", "Time to commit the state database.", timers.state_commit),
             ("kvstore_apply_duration_seconds", "Time spent applying log entries without a pause.", timers.apply),
             ("kvstore_event_loop_lag_seconds", "Delay of a periodic timer on the event loop.", self._loop_lag),

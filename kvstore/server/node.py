@@ -4,10 +4,9 @@ One task owns the replica. Peer messages and link events wait in an inbox while 
 In each iteration, like raft's Ready cycle, the replica yields *steps* (send, append to the log, respond), which the
 loop performs in that order. Any exception is fatal, because a replica in an unknown state must not vote.
 
-Log writes block the event loop on purpose. A writer thread would cost a context switch and two GIL transfers per write,
-and would starve next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
-write is replaced. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
-that neither messages nor responses wait for the next log write.
+The loop commits to both databases, but their syncs and checkpoints run on two threads, whose results come back through
+the inbox. Messages go to the sockets at once, and the task yields to the request handlers after responding, so that
+neither messages nor responses wait for the rest of the iteration.
 """
 
 import asyncio
@@ -15,7 +14,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from functools import partial
 from typing import assert_never
 
@@ -38,7 +37,7 @@ from kvstore.api.pacing import yield_to_requests
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead, Role
-from kvstore.paxos.messages import Decided, Envelope, Message
+from kvstore.paxos.messages import Decided, DecidedEntry, Envelope, Message
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, node_id_of
 from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.handshake import Channel
@@ -50,6 +49,7 @@ from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     AppendLog,
+    CheckpointState,
     FetchSnapshot,
     MembershipChanged,
     RareStep,
@@ -58,8 +58,10 @@ from kvstore.replica.steps import (
     Respond,
     Send,
     StateQuarantined,
+    SyncLog,
     TruncateLog,
 )
+from kvstore.server.disk_thread import DiskThread
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.timeline import RUNS_MAX
 from kvstore.system.failpoints import failpoint, with_failpoints
@@ -128,6 +130,8 @@ class Node(ClientRequests):
         self._on_snapshot_offer = on_snapshot_offer
         self._release_disk_reserve = release_disk_reserve
         self._log = log
+        self._sync_started_at: float | None = None  # by `StageTimers.clock`; None unless the log is being synced
+        self._after_sync: list[Callable[[float], None]] = []
         self._transport = transport
         self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
         self._connected = frozenset({log.acceptor_id})
@@ -260,7 +264,7 @@ class Node(ClientRequests):
             if health.has_stepped_aside:
                 logger.warning("stepped aside", extra={"reason": health.reason})
             elif health.impairments:
-                logger.warning("impaired, but still needed as leader or voter", extra={"reason": health.reason})
+                logger.warning("impaired, but still in service", extra={"reason": health.reason})
             else:
                 logger.info("no longer impaired")
             self.health_listeners.notify()
@@ -356,12 +360,19 @@ class Node(ClientRequests):
                 case Decided(entries):
                     pass
                 case LogRead() as read:
-                    entries = self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
+                    entries = await between_iterations(self._post_between_syncs, lambda _now: self._read_log(read))
+                    response.is_truncated = not entries and first_slot < self.replica.status().first_slot
                 case _:
-                    entries = ()
+                    entries, response.is_truncated = (), True
             response.values.extend(encode_value(entry.value) for entry in entries)
-            response.is_truncated = not entries
         return response
+
+    def _read_log(self, read: LogRead) -> tuple[DecidedEntry, ...]:
+        return self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
+
+    def _post_between_syncs(self, action: Callable[[float], None]) -> None:
+        """Call `action` from the loop at a moment when no other thread uses the log."""
+        self.post(lambda now: action(now) if self._sync_started_at is None else self._after_sync.append(action))
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""
@@ -393,6 +404,15 @@ class Node(ClientRequests):
 
     async def run(self) -> None:
         """Run iterations until `stop` is called. Any exception is fatal to the process."""
+        self.store.disable_automatic_checkpoints()
+        with (
+            closing(DiskThread("log-sync")) as self._log_thread,
+            closing(DiskThread("checkpoint")) as self._state_thread,
+        ):
+            await self._run_iterations()
+        await self._write_rest_of_log()
+
+    async def _run_iterations(self) -> None:
         replica, store, thrifty, loop = self.replica, self.store, self._thrifty_sender, asyncio.get_running_loop()
         append = with_failpoints(self._append, "log_write.before", "log_write.after")
         handled_request_count = 0
@@ -418,6 +438,8 @@ class Node(ClientRequests):
                         self._send(step.messages)
                     case AppendLog():
                         append(step.write)
+                    case SyncLog():
+                        self._start_sync()
                     case Respond():
                         self._notify_applied()
                         self._deliver_to_clients(step.responses)
@@ -428,11 +450,28 @@ class Node(ClientRequests):
                 self._send(())  # only the messages that were delayed
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
-            if replica.health.status is not self.health:
-                self._report_health()
-            if self._awaits_promotion and not self.status().is_learner:
-                self._awaits_promotion = False
-                logger.info("promoted to voter")
+            self._report_changes()
+
+    def _report_changes(self) -> None:
+        if self.replica.health.status is not self.health:
+            self._report_health()
+        if self._awaits_promotion and not self.status().is_learner:
+            self._awaits_promotion = False
+            logger.info("promoted to voter")
+
+    async def _write_rest_of_log(self) -> None:
+        """Commit what has waited for the last sync, which closing the log then syncs.
+
+        Without it the state would be ahead of the log, and the next start would have to discard the log's slots.
+        """
+        await asyncio.sleep(0)  # lets the threads, which have ended, report their last jobs
+        while self._inbox:
+            self._inbox.popleft()(monotonic_clock())
+        for step in self.replica.write_log(monotonic_clock()):
+            if isinstance(step, AppendLog):
+                self._append(step.write)
+            elif isinstance(step, MembershipChanged):
+                self._log.store_configuration(step.configuration, sync=False)
 
     def stop(self) -> None:
         """Make `run` return after the current iteration."""
@@ -475,16 +514,18 @@ class Node(ClientRequests):
     def _perform(self, step: RareStep) -> None:
         match step:
             case ReadLog(read):  # a lagging peer has asked for decided slots
-                entries = self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
-                self._send([self.replica.catch_up_reply(read, entries)])
+                self._send([self.replica.catch_up_reply(read, self._read_log(read))])
             case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):
                 self._handle_membership_change(configuration)
             case TruncateLog(first_slot):
                 failpoint("truncate.before")
-                self._log.truncate(first_slot=first_slot)
+                self._log.truncate(first_slot=first_slot, sync=False)
                 failpoint("truncate.after")
+            case CheckpointState(job):
+                on_done = partial(self._on_checkpointed, self.store.timers.clock())
+                self._state_thread.submit(job, lambda error: self.post(partial(on_done, error)))
             case FetchSnapshot(source):
                 self._on_snapshot_offer(source)
             case StateQuarantined():
@@ -496,24 +537,43 @@ class Node(ClientRequests):
 
     def _append(self, write: LogWrite) -> None:
         """Append to the log. A write that hits a full disk is rolled back, so it can be retried after freeing space."""
-        timers = self.store.timers
-        started_at, timed_from = monotonic_clock(), timers.clock()
         try:
-            self._log.append(write)
+            self._log.append(write, sync=False)
         except DiskFull:
             if not self._release_disk_reserve():
                 raise
-            self._log.append(write)
-        now = monotonic_clock()
-        timers.log_sync.observe(timers.clock() - timed_from)
-        self.replica.health.on_log_write(now - started_at, now)
-        self.replica.on_persisted(write.write_id, now)
+            self._log.append(write, sync=False)
+
+    def _start_sync(self) -> None:
+        self._sync_started_at = self.store.timers.clock()
+        self._log_thread.submit(self._log.sync, lambda error: self.post(partial(self._on_synced, error)))
+
+    def _on_synced(self, error: Exception | None, now: float) -> None:
+        if error is not None:
+            raise error
+        failpoint("log_sync.after")
+        assert self._sync_started_at is not None
+        self.store.timers.log_sync.observe(self.store.timers.clock() - self._sync_started_at)
+        self._sync_started_at = None
+        self._log.on_synced()
+        self.replica.on_log_synced(now)
+        while self._after_sync:
+            self._after_sync.pop()(now)
+
+    def _on_checkpointed(self, started_at: float, error: Exception | None, now: float) -> None:
+        if isinstance(error, StateCorrupt):
+            self.quarantine(error)  # the store stays in its checkpoint, so nothing is written to it again
+            return
+        if error is not None:
+            raise error
+        self.store.timers.state_commit.observe(self.store.timers.clock() - started_at)
+        self.replica.on_state_checkpointed(now)
 
     def _send_to_peers(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         self._transport.send(self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()))
 
     def _handle_membership_change(self, configuration: ClusterConfiguration) -> None:
-        self._log.store_configuration(configuration)
+        self._log.store_configuration(configuration, sync=False)
         self._transport.set_members(configuration)
         fields = {
             "epoch": configuration.epoch,

@@ -51,6 +51,8 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         is_growing, previous_bytes = size_bytes > previous_bytes > 0, size_bytes
         if not is_growing or size_bytes < max(WAL_BYTES_MAX, store.size_in_use_bytes()):
             continue
+        if not store.is_checkpoint_blocked:  # the WAL also grows while checkpoints wait for a stalled disk
+            continue
         problem: str | None = "there is no room for a copy"
         if store.size_in_use_bytes() < disk_space.available_bytes:
             with suppress(TimeoutError):

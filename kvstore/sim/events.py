@@ -161,10 +161,9 @@ class LogWritePersisted(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class LogWriteLost(_NodeEvent):
-    """A crash lost a write. With `reached_disk`, it is on disk but unusable, because an earlier write is missing."""
+    """A power loss undid a write that was not synced yet."""
 
     write: LogWrite
-    reached_disk: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from kvstore.sim.events import MachineId
 FAILPOINTS: Final = (
     "log_write.before",
     "log_write.after",
+    "log_sync.after",
     "send.before",
     "send.middle",
     "send.after",
@@ -272,7 +273,7 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
         case FaultKind.SLOW_DISK:
             return rng.choice((3.0, 10.0, 50.0))
         case FaultKind.DISK_STALL:
-            return election_timeout_s * rng.uniform(0.1, 1.0)
+            return election_timeout_s * rng.uniform(0.1, 1.0) * rng.choice((1, 1, 5))
         case FaultKind.CLOCK_DRIFT:
             return rng.choice((0.5, 0.9, 1.1, 2.0))
         case FaultKind.CLOCK_JUMP:

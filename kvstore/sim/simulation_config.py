@@ -117,7 +117,7 @@ class SimulationConfig:
             keys=rng.choice((2, 5, 12)),
             # The divisor is roughly the number of operations in the run.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
-            heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
+            heal_majority_only=not changes_members and rng.random() < 0.3,
             job_workers=0 if membership_profile else seeded_rng(seed, "jobs").choice((0, 0, 0, 2)),
             uses_auth=not membership_profile and seeded_rng(seed, "auth").random() < _AUTH_CHANCE,
             await_lease_expiry=seeded_rng(seed, "end").random() < _AWAIT_LEASE_EXPIRY_CHANCE,
@@ -179,7 +179,7 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
     if may_bound_drift and seeded_rng(seed, "leases").random() < _BOUNDED_DRIFT_CHANCE:
         world = replace(world, clock_drift=_CLOCK_DRIFT)
     retention_rng = seeded_rng(seed, "retention")
-    if world.blocks_on_log_writes and retention_rng.random() < _LOG_TRUNCATION_CHANCE:
+    if retention_rng.random() < _LOG_TRUNCATION_CHANCE:
         world = replace(world, log_slots_max=retention_rng.choice((32, 48, 96)))
     if seeded_rng(seed, "history").random() < _COMPACTIONS_CHANCE:
         world = replace(world, compaction_retention_s=2 * world.election_timeout_s)
@@ -206,7 +206,6 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         batch_requests_max=rng.choice((1, 4, 512)),
         latency_s=rng.choice((0.0003, 0.001, 0.003)),
         log_write_s=rng.choice((0.0005, 0.002, 0.005)),
-        blocks_on_log_writes=rng.random() < 0.6,
         state_checkpoint_chance=rng.choice((0.01, 0.1)),  # the chance that SQLite syncs after a transaction
         # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),

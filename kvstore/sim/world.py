@@ -77,7 +77,6 @@ class WorldConfig:
     backlog_bytes_max: int = 32 << 20
     latency_s: float = 0.001
     log_write_s: float = 0.001
-    blocks_on_log_writes: bool = True
     thrifty_leader: bool = False
     monitors_hosts: bool = False
     leader_priorities: tuple[int, ...] = (1,)
@@ -463,7 +462,6 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
             history=HistoryRetention(seconds=config.compaction_retention_s),
         ),
         limits=config.limits,
-        blocks_on_log_writes=config.blocks_on_log_writes,
         thrifty_leader=config.thrifty_leader,
         monitors_hosts=config.monitors_hosts,
         wall_clock_start_s=START_TIME_S + errors_s[(machine_id - 1) % len(errors_s)] if errors_s else None,

@@ -32,6 +32,7 @@ from kvstore.state.alarms import Alarms, AlarmTable
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.cost_budget import CostBudget
+from kvstore.state.database.checkpointer import Checkpointer
 from kvstore.state.database.connection import Database
 from kvstore.state.database.schema import (
     Progress,
@@ -101,6 +102,7 @@ class Store:
         history_version: Changes whenever rows of the history may have been deleted or replaced.
         steady: The steady clock as of the latest batch.
         is_slot_partly_applied: Whether `apply_in_steps` is paused.
+        is_checkpointing: Whether the store is between `begin_checkpoint` and `end_checkpoint`, and so can only be read.
     """
 
     def __init__(
@@ -114,6 +116,8 @@ class Store:
         self.timers = timers or StageTimers()
         self._is_applying = False
         self.is_slot_partly_applied = False
+        self.is_checkpointing = False
+        self._checkpointer: Checkpointer | None = None
         self.history_version = 0
         self._row_observer: Callable[[bytes, int], None] | None = None
         self.load_database(connection)
@@ -226,6 +230,7 @@ class Store:
     def begin_applying(self) -> None:
         """Prepare for calls of `apply`, opening an SQLite transaction if none is open."""
         assert not self._is_applying, "begin_applying was called twice"
+        assert not self.is_checkpointing, "begin_applying before end_checkpoint"
         if not self._database.in_transaction():
             with self._database.translated_errors():
                 self._connection.execute("BEGIN IMMEDIATE")
@@ -366,6 +371,37 @@ class Store:
             self._database.checkpoint()
         self.durable_end = self.sqlite_committed_end
 
+    def disable_automatic_checkpoints(self) -> None:
+        """Keep commits from waiting for the disk. The caller must call `begin_checkpoint` when `is_checkpoint_due`."""
+        self._checkpointer = Checkpointer(self._connection)
+
+    def is_checkpoint_due(self) -> bool:
+        """Return whether SQLite's WAL has grown long while automatic checkpoints are disabled."""
+        return self._checkpointer is not None and self._checkpointer.is_due()
+
+    def begin_checkpoint(self) -> Callable[[], None]:
+        """Commit, and return the part of `checkpoint` that waits for the disk, for any thread to call.
+
+        Nothing may be written until `end_checkpoint` reports that this call has returned.
+        """
+        self.commit_to_sqlite()
+        self.is_checkpointing = True
+        return self._checkpoint_job()
+
+    def _checkpoint_job(self) -> Callable[[], None]:
+        assert self._checkpointer is not None, "begin_checkpoint before disable_automatic_checkpoints"
+        return self._checkpointer.run
+
+    def end_checkpoint(self) -> None:
+        """Advance `durable_end`, and allow writes again."""
+        self.is_checkpointing = False
+        self.durable_end = self.sqlite_committed_end  # a database that was loaded meanwhile came from a synced file
+
+    @property
+    def is_checkpoint_blocked(self) -> bool:
+        """Whether the last checkpoint left part of the WAL uncopied, and no other is running."""
+        return self._checkpointer is not None and self._checkpointer.is_blocked and not self.is_checkpointing
+
     def copy_if_blocked(self, copy: Path) -> bool:
         """Commit, and if a reader then blocks the checkpoint, copy the database to a new file and return True.
 
@@ -373,7 +409,7 @@ class Store:
             sqlite3.Error: If the copy cannot be written. The store remains usable.
         """
         self.commit_to_sqlite()
-        if self.is_slot_partly_applied or self._database.checkpoint():
+        if self.is_slot_partly_applied or self.is_checkpointing or self._database.checkpoint():
             return False
         self._connection.execute("VACUUM INTO ?", (str(copy),))
         return True
@@ -396,6 +432,8 @@ class Store:
             self._load(index)
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise translate_open_error(error) from error
+        if self._checkpointer is not None:
+            self.disable_automatic_checkpoints()
 
     def bump_revision_to(self, revision: int) -> None:
         """Advance to `revision`, mark all earlier history compacted, and commit.
@@ -448,11 +486,14 @@ class Store:
 
     def close(self) -> None:
         """Close the database without committing. Safe to call twice."""
+        if self._checkpointer is not None:
+            self._checkpointer.close()
         self._connection.close()
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """Join the open transaction, or run in a new one."""
+        assert not self.is_checkpointing, "a write before end_checkpoint"
         joins = self._database.in_transaction()
         with self._database.translated_errors():
             if not joins:
@@ -470,7 +511,8 @@ class Store:
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
-        if self.is_slot_partly_applied or not self._gc.has_garbage or self._is_garbage_collection_paused:
+        is_busy = self.is_slot_partly_applied or self.is_checkpointing
+        if is_busy or not self._gc.has_garbage or self._is_garbage_collection_paused:
             return self._gc.has_garbage
         assert not self._is_applying, "garbage collection before end_applying"
         self.history_version += 1
@@ -483,9 +525,9 @@ class Store:
         return self._gc.has_garbage
 
     @property
-    def is_garbage_needed_by_reads(self) -> bool:
-        """Whether `collect_garbage` can delete no more until a read in progress has finished."""
-        return self._gc.is_blocked or self._is_garbage_collection_paused
+    def is_garbage_collection_blocked(self) -> bool:
+        """Whether `collect_garbage` can delete no more until a read or a checkpoint in progress has finished."""
+        return self._gc.is_blocked or self._is_garbage_collection_paused or self.is_checkpointing
 
     def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
         """Delete no row until `owner` resumes collection, or `size_in_use_bytes` exceeds `size_bytes_max`."""

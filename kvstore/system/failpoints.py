@@ -12,8 +12,9 @@ from typing import ParamSpec
 _P = ParamSpec("_P")
 
 FAILPOINT_NAMES = (
-    "log_write.before",  # appending to the acceptor log and syncing it
+    "log_write.before",  # appending to the acceptor log, which does not sync it
     "log_write.after",
+    "log_sync.after",
     "send.before",  # sending messages to peers
     "send.after",
     "apply.after",  # applying log entries to the state machine

@@ -26,6 +26,34 @@ def is_from_development_build(database: Path) -> bool:
     return False
 
 
+def restart_wal(connection: sqlite3.Connection) -> None:
+    """Commit a write that changes nothing, so that the next commit need not wait for the disk.
+
+    Even with `synchronous=NORMAL`, the first commit after a complete checkpoint syncs the new header of the WAL. If a
+    reader keeps this commit from starting the WAL afresh, no later one does before the next checkpoint. A full disk or
+    another program's write lock is ignored, and leaves that sync to the next commit.
+
+    Raises:
+        sqlite3.Error: If writing fails for another reason.
+    """
+    (version,) = connection.execute("PRAGMA user_version").fetchone()
+    try:
+        connection.execute(f"PRAGMA user_version = {version}")
+    except sqlite3.OperationalError as error:
+        if not (is_disk_full(error) or is_busy(error)):
+            raise
+
+
+def is_disk_full(error: Exception) -> bool:
+    """Return whether the database, its WAL or the WAL's index could not grow."""
+    return getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+
+
+def is_busy(error: Exception) -> bool:
+    """Return whether another connection held a lock for longer than the timeout."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
+
+
 def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = False) -> str | None:
     """Run SQLite's check of the file's structure. This blocks until the whole file is checked.
 

@@ -49,14 +49,14 @@ class Histogram:
 
 
 class StageTimers:
-    """Times the stages of a write that block a node's event loop. The bucket bounds include those of etcd.
+    """Times the stages of a write on one node. The bucket bounds include those of etcd.
 
     Args:
         clock: Monotonic time in seconds. By default time stands still.
         slow_apply_s: Log a warning if executing commands blocks the event loop for longer than this.
 
     Attributes:
-        log_sync: Appending to the replicated log and syncing it to disk.
+        log_sync: Syncing the replicated log to disk.
         apply: Executing the commands that consensus has decided.
         state_commit: Committing or checkpointing the SQLite database that holds the keys.
     """

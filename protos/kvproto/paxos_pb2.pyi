@@ -175,18 +175,20 @@ class Heartbeat(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ..., context: _Optional[bytes] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "context")
+    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "context", "is_syncing")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    IS_SYNCING_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     heartbeat_number: int
     sent_at: float
     decided_end: int
     context: bytes
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ...) -> None: ...
+    is_syncing: bool
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ..., is_syncing: bool = ...) -> None: ...
 
 class MemberState(_message.Message):
     __slots__ = ("durable_epoch", "version", "impairment", "priority", "lacks_healthy_quorum", "finalizes_upgrades")

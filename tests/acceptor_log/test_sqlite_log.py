@@ -29,8 +29,9 @@ from kvstore.acceptor_log.errors import (
     UnreadableLog,
     WrongNode,
 )
-from kvstore.acceptor_log.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.acceptor_log.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile, read_mark
+from kvstore.paxos.durability import LogWrite, PromiseRecord
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, WriteId
 from tests.acceptor_log.helpers import (
     accept,
     ballot,
@@ -345,14 +346,20 @@ def test_ignored_pragma_is_detected() -> None:
     connection.close()
 
 
-def test_connection_is_durable(directory: Path) -> None:
+def test_only_sync_advances_the_sequence_and_the_mark(directory: Path) -> None:
     log = open_sqlite_acceptor_log(directory)
 
-    def setting(name: str) -> object:
-        return log._connection.execute(f"PRAGMA {name}").fetchone()[0]
+    def reported() -> tuple[int, int]:
+        mark = read_mark(log.directory.high_water)
+        assert mark is not None
+        return log.sequence, mark.sequence
 
-    assert setting("journal_mode") == "wal"
-    assert setting("synchronous") == 2  # FULL
+    before = log.sequence
+    log.append(LogWrite(WriteId(1), (PromiseRecord(Ballot(99, AcceptorId(1))),)), sync=False)
+    assert reported() == (before, before)
+    log.sync()
+    log.on_synced()
+    assert reported() == (before + 1, before + 1)
     log.close()
 
 

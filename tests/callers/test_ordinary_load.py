@@ -121,9 +121,9 @@ async def test_clients_of_a_leader_with_a_slow_disk_are_served(
     log, scheduler, latencies = cluster.node(leader)._log, cluster.server(leader)._scheduler, []
     append, run_slice, offset_s = log.append, scheduler.run_slice, scheduler.clock() - loop.time()
 
-    def slowly(seconds: float, work, *arguments):
+    def slowly(seconds: float, work, *arguments, **options):
         loop.block(seconds)
-        return work(*arguments)
+        return work(*arguments, **options)
 
     async def put_and_get(node_id: int) -> None:
         _, channel = await open_channel(stack, int(cluster.endpoint(node_id).rpartition(":")[2]))

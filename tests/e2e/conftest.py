@@ -12,9 +12,11 @@ from tests.e2e.clusters import (
     SHORT_LOG_RETENTION,
     UNLIMITED_LOG_RETENTION,
     client_per_node,
+    compile_preload_library,
     mounted_tmpfs,
     run_cluster,
 )
+from tests.e2e.failing_disk import FailingDisk
 from tests.e2e.nodes import Node, unstarted_nodes
 
 
@@ -69,3 +71,13 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """The mount point of an empty file system of 48 MiB."""
     with mounted_tmpfs(tmp_path / "disk", size_mib=48) as disk:
         yield disk
+
+
+@pytest.fixture(scope="session")
+def failing_disk_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return compile_preload_library("failing_disk.c", tmp_path_factory.mktemp("library"))
+
+
+@pytest.fixture
+def disk(failing_disk_library: Path, tmp_path: Path) -> FailingDisk:
+    return FailingDisk(failing_disk_library, tmp_path / "control")

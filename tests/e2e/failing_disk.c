@@ -1,8 +1,8 @@
-/* LD_PRELOAD library that injects disk errors, for test_failing_disk.py.
+/* LD_PRELOAD library that injects disk errors and delays, for failing_disk.py.
  *
  * $FAILING_DISK names a control file. While it exists, it holds one rule, "OPERATION NAME", which applies to every path
  * that contains NAME. The operations "sync", "write", "truncate" and "rename" fail with EIO; "shorten" makes pwrite
- * write only half of its buffer, and "delay" makes each sync take 0.4 s. */
+ * write only half of its buffer, "delay" makes each sync take 0.2 s, and "stall" holds syncs while the rule lasts. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -36,14 +36,19 @@ static int fd_fails(const char *operation, int fd) {
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
+static void wait_for_disk(int fd) {
+    if (fd_fails("delay", fd)) usleep(200000);
+    while (fd_fails("stall", fd)) usleep(10000);
+}
+
 int fsync(int fd) {
-    if (fd_fails("delay", fd)) usleep(400000);
+    wait_for_disk(fd);
     if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fsync)(fd);
 }
 
 int fdatasync(int fd) {
-    if (fd_fails("delay", fd)) usleep(400000);
+    wait_for_disk(fd);
     if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fdatasync)(fd);
 }

@@ -6,7 +6,6 @@ keys under key/.
 """
 
 import shutil
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -14,9 +13,7 @@ import pytest
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
-    SHORT_ELECTION_TIMEOUT,
     check_test_keys_on_all_nodes,
-    compile_preload_library,
     connect,
     count_installed_snapshots,
     followers_of,
@@ -26,43 +23,12 @@ from tests.e2e.clusters import (
     retry,
     run_cluster,
     set_test_keys_to,
-    status_of,
     wait_for_output,
 )
-from tests.http_client import fetch_status_and_body
+from tests.e2e.failing_disk import FailingDisk
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
-
-
-class FailingDisk:
-    """Injects I/O errors into processes started with `environment`.
-
-    A rule is "OPERATION NAME" and applies to every path that contains NAME. The operation fails with EIO, except that
-    "shorten" makes each write store only half of its buffer, and "delay" makes each sync take 0.4 s.
-    """
-
-    def __init__(self, library: Path, control: Path) -> None:
-        self._control = control
-        self.environment: Mapping[str, str] = {"LD_PRELOAD": str(library), "FAILING_DISK": str(control)}
-
-    def fail(self, rule: str) -> None:
-        temporary = self._control.with_suffix(".new")
-        temporary.write_text(rule)
-        temporary.replace(self._control)  # a running node must never see an empty control file
-
-    def repair(self) -> None:
-        self._control.unlink()
-
-
-@pytest.fixture(scope="module")
-def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return compile_preload_library("failing_disk.c", tmp_path_factory.mktemp("library"))
-
-
-@pytest.fixture
-def disk(library: Path, tmp_path: Path) -> FailingDisk:
-    return FailingDisk(library, tmp_path / "control")
 
 
 def wait_for_exit(cluster: LocalCluster, node_id: int) -> str:
@@ -180,23 +146,3 @@ def test_short_writes_are_completed(tmp_path: Path, disk: FailingDisk) -> None:
         for node_id in cluster.node_ids:
             cluster.restart(node_id)
         block_until(lambda: all(len(read_local_test_keys(cluster, i)) == 100 for i in cluster.node_ids))
-
-
-def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) -> None:
-    flags = SHORT_ELECTION_TIMEOUT  # which also sets how slow a disk may be
-    with (
-        run_cluster(tmp_path / "cluster", flags=flags, environment=disk.environment) as cluster,
-        connect(cluster) as client,
-    ):
-        slow = cluster.wait_settled()
-
-        def put_and_probe() -> str:
-            client.put("key", "value")
-            return fetch_status_and_body(f"http://{cluster.endpoint(slow)}/readyz/not_stepped_aside")
-
-        disk.fail(f"delay {cluster.node_dir(slow)}/acceptor.db")
-        block_until(lambda: "stepped aside: the disk is slow" in put_and_probe())
-        assert cluster.leader() != slow
-        disk.repair()
-        block_until(lambda: put_and_probe() == "200 ok\n")
-        assert status_of(cluster, slow).errors == []

@@ -10,14 +10,18 @@ from typing import Final
 
 from kvstore.acceptor_log.index import LogIndex
 from kvstore.acceptor_log.log import AcceptorLog
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import DurabilityBarrier
+from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.replica.applier import Applier
+from kvstore.replica.handover import Handover
+from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.maintenance import MaintenanceScheduler
-from kvstore.replica.replica import Replica
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
@@ -33,7 +37,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sends Promise before the promise is durable",
-        Edit(Acceptor.on_prepare, "self._outbox.send_when_durable(", "self._outbox.send("),
+        Edit(Acceptor.on_prepare, "self._outbox.send_when_durable(\n", "self._outbox.send(\n"),
+    ),
+    Mutant(
+        "rejects a Prepare before the promise that forbids it is durable",
+        Edit(Acceptor.on_prepare, "self._outbox.send_when_durable(sender, Nack(", "self._outbox.send(sender, Nack("),
+        test="tests/sim/test_slow_disks.py::test_disks_slower_than_the_election_timeout_elect_a_leader[2]",
     ),
     Mutant(
         "sends Prepare before its own promise is durable",
@@ -60,10 +69,29 @@ MUTANTS: Final = (
     Mutant(
         "treats a write as durable when it starts",
         Edit(
-            Replica._send_and_append,
-            "yield AppendLog(write)",
-            "self._paxos.on_persisted(write.write_id, self._persisted_at)\n        yield AppendLog(write)",
+            LogQueue.take_steps,
+            "yield SyncLog()",
+            "yield SyncLog(); self._paxos.on_persisted(self._committed_write_id, now)",
         ),
+    ),
+    Mutant(
+        "treats the records that were queued during a sync as durable",
+        Edit(LogQueue.on_synced, "self._committed_write_id", "self._queued_write_id"),
+    ),
+    Mutant(
+        "tells its peers of records that are not synced",
+        Edit(LogHandshaker.create, "self._log.sequence", "self._log._index.sequence"),
+        test="tests/sim/test_slow_disks.py::test_power_loss_during_a_stall_is_not_taken_for_a_rollback",
+    ),
+    Mutant(
+        "writes the high-water mark before the sync",
+        Edit(AcceptorLog.append, "if sync:", "self._write_high_water_mark()\n    if sync:"),
+        test="tests/sim/test_slow_disks.py::test_power_loss_during_a_stall_is_not_taken_for_a_rollback",
+    ),
+    Mutant(
+        "does not sync what a killed process has left in the cache",
+        Edit(MemoryAcceptorLog.open, "disk.unsynced.clear()", "pass"),
+        test="tests/sim/test_slow_disks.py::test_commit_of_a_killed_process_survives_a_later_power_loss",
     ),
     Mutant(
         "decides a slot while a crash could restore another value",
@@ -137,7 +165,43 @@ MUTANTS: Final = (
     # Log truncation
     Mutant(
         "truncates slots that no durable state contains",
-        Edit(MaintenanceScheduler.prepare_truncation, "self._store.checkpoint()", "pass"),
+        Edit(MaintenanceScheduler.prepare_truncation, "target > self._store.durable_end", "False"),
         test="tests/replica/test_log_truncation.py::test_truncated_logs_survive_power_loss",
+    ),
+    Mutant(
+        "treats a checkpoint as durable when it starts",
+        Edit(Store.begin_checkpoint, "self.is_checkpointing = True", "self.durable_end = self.applied_end"),
+        test="tests/sim/test_slow_disks.py::test_log_outlasts_a_checkpoint_that_has_not_ended",
+    ),
+    # Slow disks
+    Mutant(
+        "hands over although the other disks have stalled too",
+        Edit(Handover._is_stuck, " and not reports[m].is_syncing", ""),
+        test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
+    ),
+    Mutant(
+        "hands over before the followers can report their own stall",
+        Edit(Handover._hand_over_if_due, ">= timeout_s / 2", ">= 0"),
+        test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
+    ),
+    Mutant(
+        "hands over although the healthy voters are no quorum",
+        Edit(Handover._hand_over_if_due, "fit if self.has_healthy_quorum else []", "fit"),
+        test="tests/sim/test_slow_disks.py::test_stall_of_a_majority_causes_no_election",
+    ),
+    Mutant(
+        "campaigns again while its promise waits for the disk",
+        Edit(Paxos._on_election_timeout, "self._acceptor.promised > self._barrier.durable_promise", "False"),
+        test="tests/sim/test_slow_disks.py::test_disks_slower_than_the_election_timeout_elect_a_leader",
+    ),
+    Mutant(
+        "repeats an Accept whose vote waits for the disk",
+        Edit(LeaderState.take_accepts_due, "if reply.is_syncing:", "if False:"),
+        test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
+    ),
+    Mutant(
+        "queues records without bound",
+        Edit(LogQueue.append, "self._records_bytes += ", "_ = "),
+        test="tests/sim/test_slow_disks.py::test_stalled_follower_bounds_its_memory_and_catches_up",
     ),
 )

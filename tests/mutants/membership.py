@@ -18,9 +18,9 @@ from kvstore.peers.bootstrap.join import Joiner
 from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.link import PeerLink
 from kvstore.recovery.replica import recover_replica
-from kvstore.replica.applier import Applier
 from kvstore.replica.membership.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.replica.reconfiguration import Coordinator, Membership, _check_health
+from kvstore.replica.replica import Replica
 from tests.mutants.mutant import Edit, Mutant
 
 _CHANGES: Final = "tests/replica/membership/test_changes.py"
@@ -77,7 +77,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a configuration as durable without a checkpoint",
-        Edit(Applier.persist_configuration, "self._store.checkpoint()", "pass"),
+        Edit(Replica._maintain, "self.store.durable_end >=", "self.store.applied_end >="),
     ),
     Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
     Mutant(

@@ -80,7 +80,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "transfers leadership to a preferred voter as soon as it replies",
-        Edit(Handover._hand_over_if_due, "self._preferred_since.get(v, now)", "-inf"),
+        Edit(Handover._hand_over_if_due, "self._preferred_since.get(voter, now)", "-inf"),
         test=f"{_PRIORITY}::test_node_in_a_restart_loop_is_not_made_leader",
     ),
     Mutant(

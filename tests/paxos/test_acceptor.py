@@ -38,7 +38,8 @@ class AcceptorHarness:
     def prepare(self, in_ballot: Ballot, page_start: int = 0) -> Promise | None:
         self.outbox.reset_mock()
         self.acceptor.on_prepare(node(1), Prepare(in_ballot, slot(page_start)), decided_end=slot(0))
-        return self.outbox.send_when_durable.call_args[0][1] if self.outbox.send_when_durable.called else None
+        reply = self.outbox.send_when_durable.call_args[0][1]
+        return reply if isinstance(reply, Promise) else None
 
     def accept(self, in_ballot: Ballot, in_slot: Slot, value: Value) -> bool:
         """Return whether the acceptor votes."""

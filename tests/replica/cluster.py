@@ -10,6 +10,7 @@ An *iteration* is one pass of a node's main loop, and its *steps* are the I/O th
 import sqlite3
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 from random import Random
 from typing import assert_never, cast
 from unittest.mock import Mock
@@ -135,14 +136,18 @@ class Member(Machine):
         super().start()
 
     def run_loop_iteration(self, *, stalled: bool) -> list[Step]:
-        """Run one iteration and return its steps. Disk writes complete at once unless the disk is `stalled`."""
+        """Run one iteration, and one more after each sync unless the disk is `stalled`. Return their steps."""
         self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
-        self.process.run_loop_iteration(blocks_on_log_writes=not stalled)
-        while not stalled and self._disk_events.step():
-            pass
+        self.process.run_loop_iteration()
+        while not stalled and self._disk_events.step() and self.is_up:
+            self.process.run_loop_iteration()
         return self.iterations[-1] or self.iterations.pop()  # an iteration without steps is not kept
+
+    @property
+    def is_disk_busy(self) -> bool:
+        return self._disk_events.next_at < inf
 
     def copy_database(self) -> bytes:
         self.store.commit_to_sqlite()
@@ -259,7 +264,6 @@ class Cluster:
                 **replica_settings,  # type: ignore[arg-type]
             ),
             limits=StateLimits(responses_per_session_max=responses_per_session_max),
-            blocks_on_log_writes=False,
         )
         self.consensus = ConsensusChecker(
             InvariantTracker(),
@@ -295,7 +299,7 @@ class Cluster:
     def crash(self, node_id: int, *, replace_database_with: bytes | None = None) -> None:
         """Kill a node, losing its pending log writes. Its database reverts to the last SQLite commit."""
         member = self[node_id]
-        member.disk.drop_pending_writes()
+        member.disk.lose_unsynced_commits()
         member.kill("scripted crash", power_lost=replace_database_with is not None)
         if replace_database_with is not None:
             member.state_file.overwrite(replace_database_with)
@@ -368,7 +372,7 @@ class Cluster:
             self.deliver_all()
             progressed = False
             for member in self.up:
-                has_disk_writes = bool(member.disk.pending_writes) and member.node_id not in self.stalled_disks
+                has_disk_writes = member.is_disk_busy and member.node_id not in self.stalled_disks
                 steps = self.run_loop_iteration(member.node_id)
                 progressed = progressed or has_disk_writes or bool(steps) or member.replica.next_deadline() <= self.now
             if not progressed and not self.in_flight:

@@ -10,20 +10,21 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.replica.steps import AppendLog, Respond, Send
+from kvstore.replica.steps import AppendLog, Respond, Send, SyncLog
 from tests.replica.cluster import Cluster, put
 from tests.seeds import seeds
 
-STEP_ORDER = "(Send )?(AppendLog (Send )?)*(ReadLog )*(Respond )?(ReportLeadership )?"
+STEP_ORDER = "((Send )?(AppendLog )?(ReadLog )*(SyncLog )?(Respond )?(ReportLeadership )?(CheckpointState )?)+"
 
 
-def test_single_node_logs_and_responds_in_one_iteration() -> None:
+def test_single_node_responds_as_soon_as_its_log_is_synced() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     request_id = node.replica.writes.add(put("k", "v"))
     assert node.replica.next_deadline() <= cluster.now
-    append, respond = cluster.run_loop_iteration(node.node_id)
+    append, sync, respond = cluster.run_loop_iteration(node.node_id)
     assert isinstance(append, AppendLog)
+    assert isinstance(sync, SyncLog)
     assert isinstance(respond, Respond)
     assert [response.write for response in respond.responses] == [request_id]
     assert node.value("k") == "v"
@@ -41,7 +42,7 @@ def test_single_node_does_not_respond_before_its_log_write() -> None:
     assert (node.value("k"), request_id in node.results) == ("v", True)
 
 
-def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_starts_its_sync_before_applying(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     # Hold back heartbeats, so that the follower learns that "a" is decided only from the Accept for "b".
     cluster.hold_if = lambda packet: isinstance(packet.message, Heartbeat)
@@ -55,14 +56,13 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
     # The test cluster calls `observe` just before it performs each step.
     monkeypatch.setattr(follower, "observe", lambda step: seen.append((type(step), follower.value("a"))))
     cluster.run_loop_iteration(follower.node_id)
-    assert seen == [(AppendLog, None), (Send, None)]
-    assert follower.value("a") == ""  # `put` writes an empty value by default
+    assert seen == [(AppendLog, None), (SyncLog, None), (Send, "")]  # `put` writes an empty value by default
 
 
 def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     leader.replica.writes.add(put("k"))
-    send, append = cluster.run_loop_iteration(leader.node_id)
+    send, append, _ = cluster.run_loop_iteration(leader.node_id)
     assert isinstance(send, Send)
     assert isinstance(append, AppendLog)
     assert [type(outgoing.message) for outgoing in send.messages] == [Accept, Accept]
@@ -75,7 +75,7 @@ def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
     cluster.run_until_idle()
     assert request_id in leader.results
     assert leader.value("k") == "v"
-    assert leader.disk.pending_writes
+    assert leader.disk.unsynced_write
 
 
 @pytest.mark.slow
@@ -102,7 +102,7 @@ def test_step_order_holds_under_random_load(seed: int) -> None:
         "".join(f"{type(step).__name__} " for step in steps) for member in cluster.up for steps in member.iterations
     }
     assert all(re.fullmatch(STEP_ORDER, pattern) for pattern in patterns), patterns
-    assert set("".join(patterns).split()) == {"Send", "AppendLog", "ReadLog", "Respond", "ReportLeadership"}
+    assert set("".join(patterns).split()) == set(re.findall(r"\w+", STEP_ORDER))
     for member in cluster.up:
         assert set(member.results) == write_ids[member.node_id]
 

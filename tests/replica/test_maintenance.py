@@ -15,13 +15,14 @@ import pytest
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.acceptor_log.directory import open_state_read_only
+from kvstore.paxos.types import Slot
 from kvstore.replica import maintenance
 from kvstore.replica.config import RETAIN_ALL, HistoryRetention, ReplicaConfig
 from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollectionScheduler, MaintenanceScheduler
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.store import Store
-from tests.replica.cluster import Cluster, put
+from tests.replica.cluster import Cluster, put, replica_config
 from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen, dump, entry, get, new_store, run, txn
 from tests.state.helpers import put as put_request
 
@@ -149,13 +150,15 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
             run(store, put_request(b"k", bytes(100_000)))
             store.commit_to_sqlite()
     run(store, compact(store.revision))
-    collector, now = GarbageCollectionScheduler(store), 0.0
-    while collector.next_deadline < inf:
-        collector.run_due(now)
+    store.disable_automatic_checkpoints()
+    scheduler, now = MaintenanceScheduler(replica_config(), store, first_slot=Slot(0), log_bytes=0), 0.0
+    while scheduler.due_at < inf:
+        scheduler.run_due(now)
         now += 1.0
-    run(store, put_request(b"k"))
-    store.commit_to_sqlite()
-    assert store.durable_end == store.applied_end - 1  # the collector's checkpoint covers all but the last put
+    assert scheduler.needs_checkpoint
+    scheduler.begin_checkpoint()()
+    scheduler.end_checkpoint()
+    assert store.durable_end == store.applied_end
     size_bytes, wal_bytes = ((tmp_path / name).stat().st_size for name in ("state.db", "state.db-wal"))
     assert size_bytes < 500_000
     assert wal_bytes < 6_000_000

@@ -147,24 +147,27 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 
 
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
-    """The leader proposes a batch that is not full only once as many writes are queued as are in flight.
-
-    `run_loop_iteration(1)` runs the main loop of node 1 once. It returns the resulting actions, such as log writes.
-    """
+    """The leader proposes a batch that is not full only once as many writes are queued as are in flight."""
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     for number in range(8):
         node.replica.writes.add(put(f"a{number}"))
     cluster.stalled_disks.add(node.node_id)
-    cluster.run_loop_iteration(1)
+
+    def slots_proposed() -> int:
+        capacity = node.replica.status().proposal_capacity
+        cluster.run_loop_iteration(1)
+        return capacity - node.replica.status().proposal_capacity
+
+    assert slots_proposed() == 1
     for number in range(7):
         node.replica.writes.add(put(f"b{number}"))
-        assert cluster.run_loop_iteration(1) == []
+        assert slots_proposed() == 0
     assert node.replica.next_deadline() > cluster.now
     node.replica.writes.add(put("b7"))
-    assert cluster.run_loop_iteration(1) != []
+    assert slots_proposed() == 1
     node.replica.writes.add(put("c"))
-    assert cluster.run_loop_iteration(1) == [], "sixteen are in flight now"
+    assert slots_proposed() == 0, "sixteen are in flight now"
     cluster.stalled_disks.clear()
     before = node.store.applied_end
     cluster.run_until_idle()

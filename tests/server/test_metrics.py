@@ -80,7 +80,7 @@ async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipe
 @pytest.mark.parametrize(
     ("stage", "owner", "function", "histogram"),
     [
-        ("log_sync_s", SqliteAcceptorLog, "append", "etcd_disk_wal_fsync_duration_seconds"),
+        ("log_sync_s", SqliteAcceptorLog, "sync", "etcd_disk_wal_fsync_duration_seconds"),
         ("apply_s", Store, "apply_in_steps", "kvstore_apply_duration_seconds"),
     ],
 )

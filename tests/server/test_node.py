@@ -9,7 +9,7 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
-from kvstore.acceptor_log.errors import DiskFull
+from kvstore.acceptor_log.errors import DiskFull, LogWriteFailed
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
@@ -161,13 +161,27 @@ async def test_listeners_are_notified_of_leader_changes(cluster: VirtualCluster)
 
 @single_node
 async def test_log_write_failure_stops_the_node_without_a_response(cluster: VirtualCluster, monkeypatch) -> None:
-    def fail(_write: object) -> None:
+    def fail(_write: object, *, sync: bool) -> None:
         raise DiskFull("acceptor.db", reason="injected")
 
     node = cluster.node(1)
     monkeypatch.setattr(node._log, "append", fail)
     task = await start_task(node.write(put(b"key")))
     assert isinstance(await cluster.failure(), DiskFull)
+    assert not task.done()
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+@single_node
+async def test_failed_sync_stops_the_node_without_a_response(cluster: VirtualCluster, monkeypatch) -> None:
+    def fail() -> None:
+        raise LogWriteFailed("acceptor.db", reason="injected")
+
+    node = cluster.node(1)
+    monkeypatch.setattr(node._log, "sync", fail)
+    task = await start_task(node.write(put(b"key")))
+    assert isinstance(await cluster.failure(), LogWriteFailed)
     assert not task.done()
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
@@ -213,9 +227,9 @@ async def test_leader_sends_a_write_before_syncing_its_own_log(cluster: VirtualC
     leader = cluster.node(cluster.leader)
     append, queued = leader._log.append, []
 
-    def record_queues(write) -> None:
+    def record_queues(write, *, sync: bool) -> None:
         queued.append(sum(len(link.queue) for link in leader._transport.links if link.is_up))
-        append(write)
+        append(write, sync=sync)
 
     monkeypatch.setattr(leader._log, "append", record_queues)
     await leader.write(put(b"key"))

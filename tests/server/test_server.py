@@ -97,9 +97,9 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
         "import sys; from kvstore.acceptor_log import SqliteAcceptorLog\n"
         "from kvstore.acceptor_log.errors import LogWriteFailed\n"
         "real = SqliteAcceptorLog.append\n"
-        "def append(self, write):\n"
+        "def append(self, write, sync):\n"
         "    if self.stats().commits > 5: raise LogWriteFailed('acceptor.db', reason='the disk is gone')\n"
-        "    real(self, write)\n"
+        "    real(self, write, sync=sync)\n"
         "SqliteAcceptorLog.append = append\n"
         "from kvstore.cli.server import main; main()\n"
     )

@@ -134,7 +134,7 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     It crashes before they learn that the last slot is decided. After its restart, its state includes those slots, but
     its log does not.
     """
-    world = start_world(blocks_on_log_writes=False)
+    world = start_world()
     old = wait_for_election(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=1.0)

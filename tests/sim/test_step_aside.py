@@ -146,9 +146,12 @@ def test_leader_with_a_slow_disk_hands_over() -> None:
     leader = wait_for_election(world)
     follower = any_follower(world)
     world.machines[leader].disk.slowdowns[FAULT_ID] = 550.0  # too fast for an election timeout to expire
-    assert_writable(world, follower, count=10)
-    wait(world, lambda: health(world, leader).turns_clients_away)
+    for _ in range(30):
+        assert_writable(world, follower)
+        world.run_for(0.1)
+    wait(world, lambda: health(world, leader).has_stepped_aside)
     assert health(world, leader).impairments == (Impairment.SLOW_DISK,)
+    assert not health(world, leader).turns_clients_away
     started_at = world.scheduler.now
     assert_writable(world, follower, count=10)
     assert world.scheduler.now - started_at < 0.5

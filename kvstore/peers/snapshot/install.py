@@ -3,7 +3,8 @@
 A worker thread stores each frame in a temporary database and adds its keys to a new index, while the next frame arrives
 and the node keeps voting and serving. Then a single rename between two iterations of the node's loop makes that file
 the state database. The node therefore pauses for a time that does not depend on the snapshot's size, and a crash leaves
-either the old database or the new.
+either the old database or the new. Only that rename waits for the disk on the loop, right after the thread's last sync
+has shown that the disk works.
 
 Installing a snapshot discards the node's log, so the log is preferred: a download is abandoned as soon as the node
 applies a slot by other means.
@@ -279,7 +280,10 @@ class SnapshotFetcher:
             raise StateFull("the snapshot does not fit")
         self._on_enough_room()
         if self._writer is None:
-            self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=self._is_serving)
+            self._writing = asyncio.ensure_future(self._run_blocking(self._create_writer))
+
+    def _create_writer(self) -> None:
+        self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=self._is_serving)
 
     def _discard(self) -> None:
         self._writer, self._received_bytes = None, 0

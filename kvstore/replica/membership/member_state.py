@@ -18,6 +18,7 @@ class Impairment(enum.IntEnum):
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
     NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
+    STALLED_DISK = 5  # it is waiting for a sync that began an election timeout ago or earlier
 
 
 class MemberState(NamedTuple):

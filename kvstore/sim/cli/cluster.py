@@ -21,14 +21,13 @@ from kvstore.sim.workloads.clients import Client, Script, Sleep, outcome_of
 
 
 def config_for_readable_traces(nodes: int) -> WorldConfig:
-    """Return settings for readable traces: short latencies, and log writes that do not block the node."""
+    """Return settings for readable traces, with short latencies."""
     return WorldConfig(
         nodes=nodes,
         heartbeat_s=0.1,
         election_timeout_s=0.5,
         latency_s=0.005,
         log_write_s=0.002,
-        blocks_on_log_writes=False,
         state_checkpoint_chance=0.0,  # SQLite never syncs the state database of its own accord
     )
 

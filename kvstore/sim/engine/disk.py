@@ -1,6 +1,5 @@
 """The simulated disk under a node's acceptor log: capacity, latency, I/O errors, and writes that a crash interrupts."""
 
-from collections import deque
 from collections.abc import Callable
 from math import inf
 from random import Random
@@ -59,9 +58,9 @@ class SimulatedVolume:
 
 
 class SimulatedDisk:
-    """Makes log writes durable in order, each after `log_write_s` seconds on average.
+    """Takes commits at once, and does one sync at a time, each in `log_write_s` seconds on average.
 
-    `checker` is notified of every durable write, even if the process crashes before the write returns. The disk is
+    `checker` is notified of every durable write, even if the process crashes before its sync returns. The disk is
     empty unless the machine `machine_id` is an initial member of `cluster`.
 
     Attributes:
@@ -94,7 +93,7 @@ class SimulatedDisk:
         self.acceptor_id: AcceptorId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
-        self._pending: deque[tuple[LogWrite, Callable[[], None]]] = deque()
+        self._unsynced_write: LogWrite | None = None  # always the first of the commits since the last sync
         self.busy_until = 0.0
         self.slowdowns: dict[int, float] = {}
         """The latency factor of each active fault, by fault id. The largest applies."""
@@ -148,48 +147,65 @@ class SimulatedDisk:
         if self.acceptor_id is not None:
             self._checker.acceptor_log_checker.acceptors_with_lost_log.add(self.acceptor_id)
 
-    def start_write(self, write: LogWrite, *, on_durable: Callable[[], None]) -> bool:
-        """Start a write and call `on_durable` once it is durable. Return False on an I/O error, which is fatal."""
-        now = self._scheduler.now
-        self._trace.emit(LogWriteStarted(now, self._machine_id, write))
-        self._pending.append((write, on_durable))
+    def append(self, write: LogWrite) -> None:
+        """Commit a write, which a power loss can undo until the next sync has ended."""
+        assert self._log is not None, "the log is closed"
+        assert self._unsynced_write is None, "the log was written to before its sync had ended"
+        self._trace.emit(LogWriteStarted(self._scheduler.now, self._machine_id, write))
+        self._unsynced_write = write
+        self.files.append(self._log, write)
+
+    def start_log_sync(self, on_durable: Callable[[], None]) -> bool:
+        """Start to sync the log, and call `on_durable` at the end. Return False on an I/O error, which is fatal."""
+        log = self._log
+        assert log is not None, "the log is closed"
         if self.next_write_fails:
             self.next_write_fails = False
             return False
-        slowdown = max(self.slowdowns.values(), default=1.0)
-        delay_s = self._log_write_s * self._rng.uniform(0.5, 1.5) * slowdown + self.next_write_stalls_s
-        self.next_write_stalls_s = 0.0
-        self.busy_until = max(self.busy_until, now) + delay_s
-        log = self._log
-        self._scheduler.at(self.busy_until, lambda: self._finish(log, write))
+
+        def finish() -> None:
+            self.files.sync(log)
+            self._on_write_durable(during_crash=False)
+            on_durable()
+
+        self.start_sync(finish)
         return True
 
-    @property
-    def pending_writes(self) -> list[LogWrite]:
-        """The writes that have begun and are not durable yet."""
-        return [write for write, _ in self._pending]
+    def start_sync(self, on_done: Callable[[], None]) -> None:
+        """Keep the disk busy for one sync, and then call `on_done` unless the process has crashed."""
+        slowdown = max(self.slowdowns.values(), default=1.0)
+        jitter = 1.0 if self._unsynced_write is None else self._rng.uniform(0.5, 1.5)
+        delay_s = self._log_write_s * jitter * slowdown + self.next_write_stalls_s
+        self.next_write_stalls_s = 0.0
+        self.busy_until = max(self.busy_until, self._scheduler.now) + delay_s
+        log = self._log
+        self._scheduler.at(self.busy_until, lambda: on_done() if log is self._log else None)
 
-    def drop_pending_writes(self) -> None:
-        """Discard all pending writes, so that none survives the crash that follows."""
-        self._pending.clear()
-
-    def crash(self, *, power_lost: bool = False) -> None:
-        """Close the log. Each pending write may reach the disk, but survives only if all earlier ones do too."""
-        now, has_gap = self._scheduler.now, False
-        for write, _ in self._pending:
-            reached_disk = self._rng.random() < 0.5
-            has_gap = has_gap or not reached_disk
-            if has_gap:
-                self._trace.emit(LogWriteLost(now, self._machine_id, write, reached_disk))
-                continue
-            # The process dies before it updates the high-water mark, a separate file that records where the log ends.
-            self.files.append_without_mark(write)
-            self._trace.emit(LogWritePersisted(now, self._machine_id, write, during_crash=True))
+    def _on_write_durable(self, *, during_crash: bool) -> None:
+        if (write := self._unsynced_write) is not None:
+            self._unsynced_write = None
+            self._trace.emit(LogWritePersisted(self._scheduler.now, self._machine_id, write, during_crash=during_crash))
             assert self.acceptor_id is not None
             self._checker.on_durable(self.acceptor_id, write)
+
+    @property
+    def unsynced_write(self) -> LogWrite | None:
+        """The write that is committed and not durable yet."""
+        return self._unsynced_write
+
+    def lose_unsynced_commits(self, *, keep: int = 0) -> None:
+        """Undo all but the first `keep` commits since the last sync, for a crash that follows."""
+        self.files.lose_unsynced_commits(keep=keep)
+        if keep == 0 and (write := self._unsynced_write) is not None:
+            self._unsynced_write = None
+            self._trace.emit(LogWriteLost(self._scheduler.now, self._machine_id, write))
+
+    def crash(self, *, power_lost: bool = False) -> None:
+        """Close the log. Commits survive the process, but a power loss keeps only some of those that are not synced."""
         if power_lost:
-            self.files.lose_power(self._rng)
-        self._pending.clear()
+            self.lose_unsynced_commits(keep=self._rng.randint(0, self.files.unsynced_commits))
+            self.files.lose_unsynced_marks(self._rng)
+        self._on_write_durable(during_crash=True)  # the next start syncs it, before it can say anything
         self.busy_until = 0.0
         self._log = None
 
@@ -200,14 +216,3 @@ class SimulatedDisk:
         if corrupted:
             self._report_log_lost()
         return corrupted
-
-    def _finish(self, log: MemoryAcceptorLog | None, write: LogWrite) -> None:
-        if log is not self._log or not self._pending:
-            return  # The process has crashed since.
-        assert log is not None
-        durable, on_durable = self._pending.popleft()
-        assert durable is write, "writes must complete in order"
-        self.files.append(log, write)
-        self._trace.emit(LogWritePersisted(self._scheduler.now, self._machine_id, write, during_crash=False))
-        self._checker.on_durable(log.acceptor_id, write)
-        on_durable()

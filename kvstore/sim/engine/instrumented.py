@@ -108,6 +108,13 @@ class InstrumentedStore(Store):
         super().checkpoint()
         self._file.on_checkpoint()
 
+    def is_checkpoint_due(self) -> bool:
+        """Decide at random, because the simulated file has no WAL that could grow."""
+        return self._file.is_checkpoint_due()
+
+    def _checkpoint_job(self) -> Callable[[], None]:
+        return self._file.on_checkpoint
+
     def end_applying(self) -> None:
         """Report the first unapplied slot and the state hash at the end of an iteration of the node's main loop."""
         super().end_applying()

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from kvstore.acceptor_log.high_water import HighWaterMark
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
 from kvstore.acceptor_log.meta import LogMetadata
-from kvstore.acceptor_log.records import LogRow, build_rows, empty_prefix
+from kvstore.acceptor_log.records import LogRow, empty_prefix
 from kvstore.acceptor_log.types import ClusterInfo, Identity
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
@@ -121,25 +121,27 @@ class LogFiles:
         self._backups.clear()
 
     def append(self, log: MemoryAcceptorLog, write: LogWrite) -> None:
-        """Commit a write to the WAL, and checkpoint if the WAL is full."""
-        self._wal.append(log.sequence + 1)
-        log.append(write)
+        """Commit a write to the WAL."""
+        last = next(reversed(self._disk.records.values()), self._meta.truncated_prefix)
+        self._wal.append(last.sequence + 1)
+        log.append(write, sync=False)
+
+    def sync(self, log: MemoryAcceptorLog) -> None:
+        """Make the commits durable, and checkpoint if the WAL is full."""
+        log.sync()
         if len(self._wal) >= _CHECKPOINT_COMMITS:
             self._wal.clear()
 
-    def truncate(self, log: MemoryAcceptorLog, first_slot: Slot) -> None:
-        """Durably discard the slots below `first_slot`."""
-        log.truncate(first_slot=first_slot)
-        self._wal.clear()
+    @property
+    def unsynced_commits(self) -> int:
+        """The number of commits since the last sync."""
+        return len(self._disk.unsynced)
 
-    def append_without_mark(self, write: LogWrite) -> None:
-        """Commit a write whose process crashed before it could advance the high-water mark."""
-        end = next(reversed(self._disk.records.values()), self._meta.truncated_prefix)
-        self._wal.append(end.sequence + 1)
-        rows = build_rows(write.records, sequence=end.sequence, chain_hash=end.chain_hash)
-        self._disk.records.update({row.sequence: row for row in rows})
+    def lose_unsynced_commits(self, *, keep: int) -> None:
+        """Undo all but the first `keep` commits since the last sync."""
+        self._disk.lose_power(surviving_commits=keep)
 
-    def lose_power(self, rng: Random) -> None:
+    def lose_unsynced_marks(self, rng: Random) -> None:
         """Possibly lose the high-water marks that are not synced yet."""
         self._high_water.lose_power(rng)
 

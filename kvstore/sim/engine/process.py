@@ -8,7 +8,7 @@ Everything that survives a crash belongs to the `Machine`, the simulated host.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -32,6 +32,7 @@ from kvstore.replica.membership.changes import reason_node_must_exit
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.steps import (
     AppendLog,
+    CheckpointState,
     FetchSnapshot,
     MembershipChanged,
     ReadLog,
@@ -40,6 +41,7 @@ from kvstore.replica.steps import (
     Send,
     StateQuarantined,
     Step,
+    SyncLog,
     TruncateLog,
 )
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -72,9 +74,6 @@ _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before i
 class NodeSettings:
     """Settings shared by all nodes. Each node substitutes its own id in `paxos` and `replica` when it starts.
 
-    With `blocks_on_log_writes` a node waits for each log write within the iteration, as the server does. Without it,
-    iterations continue and several writes may be pending at a crash, which `Paxos` also supports.
-
     With `thrifty_leader` a busy leader sends at once only to the majority that replies fastest, and delays its messages
     to the other members, as the server does.
 
@@ -86,7 +85,6 @@ class NodeSettings:
     paxos: PaxosConfig
     replica: ReplicaConfig
     limits: StateLimits
-    blocks_on_log_writes: bool
     thrifty_leader: bool = False
     monitors_hosts: bool = False
     wall_clock_start_s: float | None = None
@@ -157,7 +155,6 @@ class SimulatedProcess:
     def __init__(self, machine: Host, log: MemoryAcceptorLog, cluster_clock: ClusterClock | None, rng: Random) -> None:
         settings = machine.settings
         self._machine = machine
-        self._blocks_on_log_writes = settings.blocks_on_log_writes
         self._thrifty = ThriftySender() if settings.thrifty_leader else None
         self._scheduler = machine.scheduler
         self._clock = machine.clock
@@ -203,9 +200,6 @@ class SimulatedProcess:
         self._ended = False
         self.is_paused = False
         self.inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
-        self._steps: Iterator[Step] | None = None
-        self._continuation: Callable[[], None] | None = None  # finishes an iteration that a pause interrupted
-        self._awaits_log_write = False
         self._iteration_scheduled = False
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
@@ -254,11 +248,8 @@ class SimulatedProcess:
         self.wake()
 
     def resume(self) -> None:
-        """Continue after a pause, finishing the interrupted iteration first."""
+        """Continue after a pause."""
         self.is_paused = False
-        if self._continuation is not None:
-            continuation, self._continuation = self._continuation, None
-            continuation()
         self._iteration_scheduled = False
         self.wake()
 
@@ -289,7 +280,7 @@ class SimulatedProcess:
 
     def _adopt_configuration(self, configuration: ClusterConfiguration) -> None:
         self._hit_failpoint("log_write.before")
-        self.log.store_configuration(configuration)
+        self.log.store_configuration(configuration, sync=False)
         if reason := reason_node_must_exit(configuration, self._acceptor_id):
             self._machine.shut_down(reason)
             return
@@ -301,21 +292,16 @@ class SimulatedProcess:
 
     # The loop
 
-    def run_loop_iteration(self, *, blocks_on_log_writes: bool) -> None:
-        """Set `blocks_on_log_writes`, then run an iteration, for tests that drive the node without the scheduler."""
-        self._blocks_on_log_writes = blocks_on_log_writes
-        self._iterate()
-
     def wake(self) -> None:
-        """Schedule an iteration, unless the process is ended, paused or blocked."""
+        """Schedule an iteration, unless the process is ended or paused."""
         if self._iteration_scheduled or not self._can_run:
             return
         self._iteration_scheduled = True
-        self._scheduler.after(_WAKE_DELAY_S, self._iterate)
+        self._scheduler.after(_WAKE_DELAY_S, self.run_loop_iteration)
 
     @property
     def _can_run(self) -> bool:
-        return not (self._ended or self.is_paused or self._awaits_log_write)
+        return not (self._ended or self.is_paused)
 
     def _set_timer(self, deadline: float) -> None:
         self._timer_id += 1
@@ -325,9 +311,10 @@ class SimulatedProcess:
 
     def _on_timer(self, timer_id: int) -> None:
         if timer_id == self._timer_id and not self._iteration_scheduled:
-            self._iterate()
+            self.run_loop_iteration()
 
-    def _iterate(self) -> None:
+    def run_loop_iteration(self) -> None:
+        """Handle the inbox and perform the replica's steps, unless the process is ended or paused."""
         if not self._can_run:
             return
         self._iteration_scheduled = False
@@ -338,6 +325,23 @@ class SimulatedProcess:
             self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine.id, self._acceptor_id, end))
         if not (self.inbox or self.node.has_work):
             self._trace.emit(TimerFired(self._scheduler.now, self._machine.id))
+        try:
+            self._drain_inbox(now)
+            self._run_steps(now)
+        except _Killed:
+            return
+        self.watch_server.on_iteration_end()
+        self.node.respond(())
+        self.paxos.check_invariants()
+        deadline = self.replica.next_deadline()
+        if self._thrifty:
+            deadline = min(deadline, self._thrifty.deadline)
+        if self.inbox or self.node.has_work or deadline <= self._clock.now():
+            self.wake()
+        else:
+            self._set_timer(deadline)
+
+    def _drain_inbox(self, now: float) -> None:
         causes: list[int] = []
         while self.inbox:
             item = self.inbox.popleft()
@@ -352,37 +356,19 @@ class SimulatedProcess:
             else:
                 item(now)
         self._causes = tuple(causes)
+
+    def _run_steps(self, now: float) -> None:
         self.node.begin_iteration()
         self.replica.health.set_impairment(Impairment.LOW_DISK_SPACE, self._disk.space.check())
-        self._steps = self.replica.run_loop_iteration(now)
-        self._run_steps()
-
-    def _run_steps(self) -> None:
-        """Perform the remaining steps until the iteration ends or blocks on the disk."""
-        assert self._steps is not None
-        try:
-            for step in self._steps:
-                self._compare_timelines_if_due()
-                if not self._machine.intercept(step):
-                    self._perform(step)
-                if self._awaits_log_write or self._ended:
-                    return
+        for step in self.replica.run_loop_iteration(now):
             self._compare_timelines_if_due()
-            if self._thrifty and self._clock.now() >= self._thrifty.deadline:
-                self._send(())  # There are no new messages, but delayed ones are due.
-        except _Killed:
-            return
-        self._steps = None
-        self.watch_server.on_iteration_end()
-        self.node.respond(())
-        self.paxos.check_invariants()
-        deadline = self.replica.next_deadline()
-        if self._thrifty:
-            deadline = min(deadline, self._thrifty.deadline)
-        if self.inbox or self.node.has_work or deadline <= self._clock.now():
-            self.wake()
-        else:
-            self._set_timer(deadline)
+            if not self._machine.intercept(step):
+                self._perform(step)
+            if self._ended:
+                raise _Killed
+        self._compare_timelines_if_due()
+        if self._thrifty and now >= self._thrifty.deadline:
+            self._send(())  # There are no new messages, but delayed ones are due.
 
     def _compare_timelines_if_due(self) -> None:
         if self.handshaker.last_run is not self._compared_run:
@@ -396,7 +382,12 @@ class SimulatedProcess:
             case Send(messages):
                 self._send(messages)
             case AppendLog(write):
-                self._write_log(write)
+                self._append(write)
+            case SyncLog():
+                if not self._disk.start_log_sync(lambda: self.post(self._on_log_synced)):
+                    self._machine.kill("disk error")
+            case CheckpointState(job):
+                self._disk.start_sync(partial(self._finish_checkpoint, job))
             # A lagging peer has asked for decided slots, which must be read from the log.
             case ReadLog(read):
                 entries = self.log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
@@ -413,7 +404,7 @@ class SimulatedProcess:
                 )
             case TruncateLog(first_slot):
                 self._hit_failpoint("truncate.before")
-                self._disk.files.truncate(self.log, first_slot)
+                self.log.truncate(first_slot=first_slot, sync=False)
             case FetchSnapshot(source):
                 self._machine.on_snapshot_offer(source)
             case MembershipChanged(configuration):
@@ -437,35 +428,23 @@ class SimulatedProcess:
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
 
-    def _write_log(self, write: LogWrite) -> None:
+    def _append(self, write: LogWrite) -> None:
         self._hit_failpoint("log_write.before")
-        volume, started_at = self._disk.volume, self._clock.now()
+        volume = self._disk.volume
         if not volume.take_space(write) and not (self._disk.space.release_reserve() and volume.take_space(write)):
             self._machine.on_disk_full()
             return
+        self._disk.append(write)
+        self._hit_failpoint("log_write.after")
 
-        def on_durable() -> None:
-            self.replica.health.on_log_write(self._clock.now() - started_at, self._clock.now())
-            self._on_persisted(write)
+    def _on_log_synced(self, now: float) -> None:
+        self._hit_failpoint("log_sync.after")
+        self.log.on_synced()
+        self.replica.on_log_synced(now)
 
-        self._awaits_log_write = self._blocks_on_log_writes
-        if not self._disk.start_write(write, on_durable=on_durable):
-            self._machine.kill("disk error")
-
-    def _on_persisted(self, write: LogWrite) -> None:
-        if not self._awaits_log_write:
-            self.post(lambda now: self.replica.on_persisted(write.write_id, now))
-            return
-        if self.is_paused:
-            self._continuation = lambda: self._on_persisted(write)
-            return
-        self._awaits_log_write = False
-        try:
-            self._hit_failpoint("log_write.after")
-        except _Killed:
-            return
-        self.replica.on_persisted(write.write_id, self._clock.now())
-        self._run_steps()
+    def _finish_checkpoint(self, job: Callable[[], None]) -> None:
+        job()
+        self.post(self.replica.on_state_checkpointed)
 
     def _hit_failpoint(self, point: str) -> None:
         """Crash if a fault has been set to trigger at this named place, and then run that fault's callback."""

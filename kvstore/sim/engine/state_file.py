@@ -38,6 +38,10 @@ class StateFile:
             self._checkpoints.append(self.connection.serialize())
             del self._checkpoints[:-_CHECKPOINTS_KEPT]
 
+    def is_checkpoint_due(self) -> bool:
+        """Return whether the node should find the WAL long."""
+        return self._rng.random() < self._checkpoint_chance
+
     def on_checkpoint(self) -> None:
         """Make all commits so far survive a power loss."""
         self._checkpoints = [self.connection.serialize()] * _CHECKPOINTS_KEPT

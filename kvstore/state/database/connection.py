@@ -19,8 +19,8 @@ from kvstore.system.sqlite import APPLICATION_ID
 
 _CACHE_KIB = 16 * 1024
 PAGE_BYTES = 16 << 10  # SQLite's default of 4 KiB would fit only one 2 kB value per page, and need more system calls
-_CHECKPOINT_BYTES = 4 << 20
-_WAL_BYTES = 5 << 20
+CHECKPOINT_BYTES = 4 << 20
+WAL_BYTES = 5 << 20
 _SYNCHRONOUS_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 # Vacuuming keeps one free page for this many used ones, so that the next writes need not grow the file again.
@@ -46,10 +46,10 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
             connection.execute("PRAGMA synchronous = NORMAL")
             (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
             (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-            connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_BYTES // page_bytes}")
+            connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_BYTES // page_bytes}")
             connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
             connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
-            connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # shrink a WAL that grew in a long read
+            connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")  # shrink a WAL that grew in a long read
             if (journal_mode, synchronous) != ("wal", _SYNCHRONOUS_NORMAL):
                 raise StateFormatError(
                     f"{os.fspath(path)}: journal_mode and synchronous read back as {(journal_mode, synchronous)}, "
@@ -102,7 +102,7 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
     connection.execute("SELECT count(*) FROM sqlite_master").fetchone()  # creates the WAL file
     try:
         with open(wal, "r+b") as file:
-            platform.allocate(file.fileno(), _WAL_BYTES)
+            platform.allocate(file.fileno(), WAL_BYTES)
     except OSError:
         return  # disk full or fallocate unsupported: the WAL grows on demand instead
 

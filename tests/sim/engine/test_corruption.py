@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.sim import World
 from kvstore.sim.engine.log_files import LogFiles
-from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted
+from kvstore.sim.events import LogReset
 from tests.sim.helpers import (
     any_follower,
     collect_events,
@@ -77,29 +77,6 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     assert event.node == follower
     assert reason in event.reason
     assert_recovers(world, follower)
-
-
-@pytest.mark.slow
-def test_writes_after_a_torn_write_are_lost() -> None:
-    """A power loss can leave a gap in the log. Writes after the gap are discarded even if they reached the disk."""
-    lost_after_gap = 0
-    for seed in range(1, 13):
-        # The nodes keep running during a log write, so several writes can be outstanding.
-        world = start_world(seed=seed, blocks_on_log_writes=False)
-        leader = wait_for_election(world)
-        follower = any_follower(world)
-        world.machines[follower].disk.next_write_stalls_s = 1000.0  # Later writes queue behind this one.
-        for number in range(8):
-            write(world, leader, b"k", b"%d" % number)
-        events = collect_events(world, LogWriteLost, LogWritePersisted)
-        world.crash(follower, power_lost=True)
-        outcomes = [isinstance(event, LogWritePersisted) for event in events]
-        assert len(outcomes) >= 8
-        assert outcomes == sorted(outcomes, reverse=True), "a write after a gap survived"
-        lost_after_gap += sum(isinstance(event, LogWriteLost) and event.reached_disk for event in events)
-        world.restart(follower)
-        wait_until_caught_up(world)
-    assert lost_after_gap > 0
 
 
 @pytest.mark.slow

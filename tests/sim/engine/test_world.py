@@ -140,13 +140,12 @@ def test_committed_state_survives_process_crash() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("power_lost", [True, False])
-@pytest.mark.parametrize("blocks_on_log_writes", [True, False])
-def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(blocks_on_log_writes, power_lost) -> None:
+def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(power_lost: bool) -> None:
     def crash_during_log_write(seed: int) -> type:
-        world = start_world(seed=seed, log_write_s=0.05, blocks_on_log_writes=blocks_on_log_writes)
+        world = start_world(seed=seed, log_write_s=0.05)
         leader = wait_for_election(world)
         send(world, leader, Put(b"k", b"1"))
-        wait(world, lambda: bool(world.machines[leader].disk.pending_writes))
+        wait(world, lambda: world.machines[leader].disk.unsynced_write is not None)
         events = collect_events(world, LogWriteLost, LogWritePersisted, LogReset)
         world.crash(leader, power_lost=power_lost)
         world.restart(leader)
@@ -154,7 +153,8 @@ def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(blocks_o
         wait_until_caught_up(world)
         return type(event)
 
-    assert {crash_during_log_write(seed) for seed in range(1, 13)} == {LogWriteLost, LogWritePersisted}
+    outcomes = {crash_during_log_write(seed) for seed in range(1, 13)}
+    assert outcomes == ({LogWriteLost, LogWritePersisted} if power_lost else {LogWritePersisted})
 
 
 # These few writes cause no log truncation, so test_scenarios.py covers that failpoint.

@@ -1,0 +1,99 @@
+"""Group commit: the work that waits for the log while the log waits for the disk.
+
+One sync runs at a time, outside the node's loop. Whatever comes up meanwhile stays in memory, and shares the next sync.
+The node goes on deciding and applying slots with its peers' votes, so a stalled disk holds up only its own promises
+and votes, until the queue is full.
+"""
+
+from collections.abc import Iterator
+from math import inf
+from typing import Final
+
+from kvstore.paxos.acceptor import size_of
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.durability import LogWrite, PromiseRecord, Record
+from kvstore.paxos.effects import LogRead
+from kvstore.paxos.types import AcceptorId, Slot, WriteId
+from kvstore.replica.steps import AppendLog, MembershipChanged, ReadLog, Step, SyncLog, TruncateLog
+
+_RECORD_OVERHEAD_BYTES: Final = 1024
+"""Approximate memory of a record apart from its value, with the messages that wait for it."""
+
+
+class LogQueue:
+    """Collects appends, reads, a truncation and a new configuration, and releases them between syncs.
+
+    Attributes:
+        syncing_since: When the sync in progress began, or inf if there is none.
+    """
+
+    def __init__(self, paxos: Paxos, *, bytes_max: int) -> None:
+        self._paxos = paxos
+        self._bytes_max = bytes_max
+        self._records: list[Record] = []
+        self._records_bytes = 0
+        self._queued_write_id = self._committed_write_id = WriteId(0)
+        self._reads: dict[AcceptorId, LogRead] = {}  # a peer that asks again has given up on its earlier request
+        self._first_slot: Slot | None = None
+        self._configuration: ClusterConfiguration | None = None
+        self.syncing_since = inf
+
+    def append(self, write: LogWrite) -> None:
+        """Queue the records of `write`."""
+        self._records += write.records
+        self._queued_write_id = write.write_id
+        for record in write.records:
+            value_bytes = 0 if isinstance(record, PromiseRecord) else size_of(record.value)
+            self._records_bytes += _RECORD_OVERHEAD_BYTES + value_bytes
+
+    def read(self, read: LogRead) -> None:
+        """Queue a lagging peer's request for decided slots."""
+        self._reads[read.requester] = read
+
+    def truncate(self, first_slot: Slot) -> None:
+        """Queue the deletion of the slots below `first_slot`, which a durable state must contain."""
+        self._first_slot = first_slot
+
+    def store_configuration(self, configuration: ClusterConfiguration) -> None:
+        """Queue a newer configuration."""
+        self._configuration = configuration
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the replica must stop taking in new slots to bound its memory."""
+        return self._records_bytes >= self._bytes_max
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether the log is free and there is work for it."""
+        return self.syncing_since == inf and (self._has_writes or bool(self._reads))
+
+    @property
+    def _has_writes(self) -> bool:
+        return bool(self._records) or self._first_slot is not None or self._configuration is not None
+
+    def take_steps(self, now: float) -> Iterator[Step]:
+        """Yield the queued work, and then a sync if it has written anything. Call this only if `has_steps`."""
+        needs_sync = self._has_writes
+        if self._records:  # first, because the other steps may refer to these slots
+            write = LogWrite(self._queued_write_id, tuple(self._records))
+            self._records, self._records_bytes, self._committed_write_id = [], 0, write.write_id
+            yield AppendLog(write)
+        while self._reads:
+            yield ReadLog(self._reads.popitem()[1])
+        if self._first_slot is not None:
+            first_slot, self._first_slot = self._first_slot, None
+            yield TruncateLog(first_slot)
+            self._paxos.on_log_truncated(first_slot=first_slot)
+        if self._configuration is not None:
+            configuration, self._configuration = self._configuration, None
+            yield MembershipChanged(configuration)
+        if needs_sync:
+            self.syncing_since = now
+            yield SyncLog()
+
+    def on_synced(self, now: float) -> None:
+        """Release the promises and votes that the sync has made durable, but not those that were queued meanwhile."""
+        self.syncing_since = inf
+        self._paxos.on_persisted(self._committed_write_id, now)

@@ -1,0 +1,182 @@
+"""A node whose syncs are slow or stalled goes on with everything that does not depend on them."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from kvclient import Client
+from kvproto.etcd import rpc_pb2 as rpc
+
+from benchmarks.load.channel import Channel
+from kvstore.testing.devcluster.cluster import LocalCluster
+from tests.e2e.clusters import (
+    SHORT_ELECTION_TIMEOUT,
+    connect,
+    followers_of,
+    get_value,
+    read_output,
+    retry,
+    run_cluster,
+    status_of,
+    wait_for_output,
+)
+from tests.e2e.failing_disk import FailingDisk
+from tests.http_client import fetch_status_and_body
+from tests.waiting import WAIT_S, block_until, until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.needs("cc")]
+
+STALL_S = 9
+TTL_S = 5
+SMALL, LARGE = 100, 500_000  # sizes of values; the large ones keep both databases checkpointing
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, disk: FailingDisk) -> Iterator[LocalCluster]:
+    with run_cluster(tmp_path / "cluster", flags=SHORT_ELECTION_TIMEOUT, environment=disk.environment) as cluster:
+        yield cluster
+        disk.repair()
+
+
+@contextmanager
+def writing(client: Client, *, value_bytes: int) -> Iterator[None]:
+    """Put a key about 30 times a second, and wait for the last put at the end."""
+    stop = threading.Event()
+
+    def write() -> None:
+        while not stop.wait(0.03):
+            retry(client.put, "load", bytes(value_bytes))
+
+    with ThreadPoolExecutor() as threads:
+        writer = threads.submit(write)
+        try:
+            yield
+        finally:
+            stop.set()
+        writer.result()
+
+
+def moments_of_stall(disk: FailingDisk, path: Path) -> Iterator[None]:
+    """Stall the syncs of the files whose path begins with `path`, and yield repeatedly until that has ended."""
+    disk.fail(f"stall {path}")
+    end = time.monotonic() + STALL_S
+    while time.monotonic() < end:
+        yield
+        time.sleep(0.3)
+    disk.repair()
+
+
+def check_answers_without_disk(cluster: LocalCluster, node_id: int, client: Client) -> None:
+    for path in ("livez", "metrics"):
+        assert fetch_status_and_body(f"http://{cluster.endpoint(node_id)}/{path}").startswith("200 ")
+    assert get_value(client, "held", serializable=True) == b"yes"
+
+
+def test_follower_with_a_stalled_log_serves_its_clients(cluster: LocalCluster, disk: FailingDisk) -> None:
+    follower = followers_of(cluster)[0]
+    with connect(cluster, follower) as client, client.lease(TTL_S) as lease:
+        client.put("held", "yes", lease=lease.lease_id)
+        for number, _ in enumerate(moments_of_stall(disk, cluster.node_dir(follower) / "acceptor.db")):
+            client.put("key", str(number))
+            assert get_value(client, "key") == str(number).encode()
+            assert fetch_status_and_body(f"http://{cluster.endpoint(follower)}/readyz") == "200 ok\n"
+        assert get_value(client, "held") == b"yes"
+
+
+@pytest.mark.parametrize("files", ["", "state.db"], ids=["all", "state"])
+def test_stalled_follower_keeps_leases_under_heavy_writes(cluster: LocalCluster, disk: FailingDisk, files: str) -> None:
+    follower, other = followers_of(cluster)
+    with connect(cluster, follower) as client, connect(cluster, other) as writer, client.lease(TTL_S) as lease:
+        client.put("held", "yes", lease=lease.lease_id)
+        with writing(writer, value_bytes=LARGE):
+            for _ in moments_of_stall(disk, cluster.node_dir(follower) / files):
+                check_answers_without_disk(cluster, follower, client)
+        assert retry(get_value, client, "held") == b"yes"
+
+
+def test_writes_do_not_wait_for_the_disk_of_the_leader(tmp_path: Path, disk: FailingDisk) -> None:
+    flags = ("--election-timeout-ms", "20000")  # after which it would hand over
+    with run_cluster(tmp_path / "cluster", flags=flags, environment=disk.environment) as cluster:
+        leader = cluster.wait_settled()
+        with connect(cluster, leader) as client:
+            client.put("key", "")
+            disk.fail(f"stall {cluster.node_dir(leader)}/acceptor.db")
+            for number in range(10):
+                client.put("key", str(number))
+            assert get_value(client, "key") == b"9"
+        assert cluster.leader() == leader
+        disk.repair()
+
+
+def test_leader_with_a_stalled_disk_hands_over(cluster: LocalCluster, disk: FailingDisk) -> None:
+    stalled = cluster.wait_settled()
+    with connect(cluster) as client, writing(client, value_bytes=LARGE):
+        disk.fail(f"stall {cluster.node_dir(stalled)}")
+        wait_for_output(cluster, stalled, "the disk has stalled")
+        block_until(lambda: cluster.leader() != stalled)
+        retry(client.put, "key", "value")
+        disk.repair()
+
+
+def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) -> None:
+    flags = ("--election-timeout-ms", "700")  # a quarter of which is how slow a disk may be
+    with (
+        run_cluster(tmp_path / "cluster", flags=flags, environment=disk.environment) as cluster,
+        connect(cluster) as client,
+    ):
+        slow = cluster.wait_settled()
+
+        def put_and_probe() -> str:
+            retry(client.put, "key", "value")
+            return fetch_status_and_body(f"http://{cluster.endpoint(slow)}/readyz/not_stepped_aside")
+
+        disk.fail(f"delay {cluster.node_dir(slow)}/acceptor.db")
+        block_until(lambda: "stepped aside: the disk is slow" in put_and_probe())
+        assert cluster.leader() != slow
+        disk.repair()
+        block_until(lambda: put_and_probe() == "200 ok\n")
+        assert status_of(cluster, slow).errors == []
+
+
+@pytest.mark.parametrize("value_bytes", [SMALL, LARGE])
+def test_stall_of_all_disks_costs_no_lease(cluster: LocalCluster, disk: FailingDisk, value_bytes: int) -> None:
+    def count_elections() -> int:
+        return sum(read_output(cluster, node_id).count("became leader") for node_id in cluster.node_ids)
+
+    node_id = followers_of(cluster)[0]
+    with connect(cluster, node_id) as client, connect(cluster) as writer:
+        lease = client.grant_lease(TTL_S)
+        client.put("held", "yes", lease=lease.lease_id)
+        elections = count_elections()
+        with writing(writer, value_bytes=value_bytes):
+            for _ in moments_of_stall(disk, cluster.node_dir(node_id).parent):
+                check_answers_without_disk(cluster, node_id, client)
+            assert retry(client.renew_lease, lease.lease_id)
+        assert get_value(client, "held") == b"yes"
+        assert count_elections() <= elections + 1  # a busy machine may cause one
+
+
+async def test_one_stream_keeps_thousands_of_leases_while_all_syncs_are_slow(
+    cluster: LocalCluster, disk: FailingDisk
+) -> None:
+    lease_ids, ttl_s = range(1, 6001), 10
+    host, port = cluster.endpoint(followers_of(cluster)[0]).split(":")
+    _, channel = await asyncio.get_running_loop().create_connection(Channel, host, int(port))
+    for start in range(0, len(lease_ids), 2000):
+        grants = (rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s) for lease_id in lease_ids[start : start + 2000])
+        await asyncio.wait_for(asyncio.gather(*(channel.call("Lease/LeaseGrant", grant) for grant in grants)), WAIT_S)
+    disk.fail(f"delay {cluster.node_dir(1).parent}")
+
+    end = time.monotonic() + 1.2 * ttl_s
+    while time.monotonic() < end:
+        responses: list[bytes] = []
+        requests = (rpc.LeaseKeepAliveRequest(ID=lease_id) for lease_id in lease_ids)
+        channel.call("Lease/LeaseKeepAlive", *requests, on_message=responses.append)
+        await asyncio.gather(until(lambda r=responses: len(r) == len(lease_ids)), asyncio.sleep(ttl_s / 3))
+        assert {rpc.LeaseKeepAliveResponse.FromString(response).TTL for response in responses} == {ttl_s}
+    channel.close()

@@ -9,22 +9,24 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from itertools import pairwise
 from math import inf
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from kvclient.api.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import decode_value
+from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import RestoreSummary, restore
-from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
+from kvstore.admin.urls import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
@@ -40,8 +42,6 @@ MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32
 _GARBAGE_ROWS: Final = 10_000
-
-Warn: TypeAlias = Callable[[str], None]
 
 
 class Manifest(NamedTuple):
@@ -98,10 +98,10 @@ class File(NamedTuple):
         return checksum.digest()
 
 
-def list_files(location: Location) -> dict[File, Version]:
-    """List the bases, segments and starts by slot. Other files are ignored."""
+def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
+    """List the bases, segments and starts that begin at `first_slot` or later, by slot. Other files are ignored."""
     files = {}
-    for name, version in location.versions().items():
+    for name, version in location.versions(f"{first_slot:016}" if first_slot else "").items():
         if match := _NAME.fullmatch(name):
             file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5])
             if file.name == name:  # otherwise a number has leading zeros
@@ -243,8 +243,14 @@ class _UnusableFile(AdminError):
         self.file = file
 
 
+class _RefusedBase(StorageRefused):
+    """The storage does not hand out a base. An older one may do."""
+
+
 class Archive:
     """An archive to restore from, as of the construction. Methods raise `AdminError`.
+
+    A file that cannot be reached is never taken for unusable: that ends the work with `StorageUnavailable`.
 
     Args:
         warn: Receives each file that turns out to be unusable. The others are used as if it did not exist.
@@ -256,7 +262,7 @@ class Archive:
         self._warn = warn
         self.ignored: list[File] = []
         manifest = Manifest.read(location, warn)  # before the listing, so that it promises no file that that lacks
-        versions = list_files(location)
+        self._versions = versions = list_files(location)
         self._files = [file for file in versions if end is None or file.end <= end]
         if manifest is None:
             manifest = Manifest(end=max((file.end for file in self._files if file.kind != "base"), default=0))
@@ -276,7 +282,7 @@ class Archive:
             elif file.kind != "base" and (file in suspects or file.end > manifest.end):
                 try:
                     read_segment(location, file, manifest.cluster_id)
-                except (UnusableBackup, StorageUnavailable) as error:
+                except UnusableBackup as error:
                     self._ignore(file, str(error))
 
     def _ignore(self, file: File, reason: str) -> None:
@@ -308,12 +314,19 @@ class Archive:
         Returns:
             The summary, and the last file that could be needed.
         """
+        refusal = None
         while True:
-            files = self.planner().plan(to)
+            try:
+                files = self.planner().plan(to)
+            except AdminError as error:
+                raise refusal or error from None  # the file that was refused may well be intact
             try:
                 return self._build(files, to, data_dir, progress, options), files[-1]
             except _UnusableFile as error:
                 self._ignore(error.file, str(error))
+            except _RefusedBase as error:
+                refusal = refusal or error
+                self._ignore(files[0], str(error))
 
     def verify(self, progress: Callable[[int, int], None]) -> None:
         """Restore each base and replay it up to the next, in a temporary directory. Warn of each unusable file."""
@@ -340,7 +353,7 @@ class Archive:
         for file in sorted(segments, key=lambda file: (file.end > base.end, abs(file.end - base.end))):
             try:
                 runs = runs_of(read_segment(self._location, file, self._manifest.cluster_id))
-            except (UnusableBackup, StorageUnavailable):
+            except UnusableBackup:
                 continue
             if store.timeline.find_divergence(TimelineTail(file.end, runs)) is not None:
                 raise UnusableBackup(f"{self._location.describe(base.name)} is not from the archived cluster's history")
@@ -368,9 +381,11 @@ class Archive:
             self._check_history(base, store)
             epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
             is_base_confirmed = False
+            read = partial(read_segment, location, cluster_id=self._manifest.cluster_id)
+            segments = map_ahead(read, files[1:], lambda file: self._versions[file].size_bytes)
             for done, file in enumerate(files[1:], 1):
                 suspect = file
-                segment = read_segment(location, file, self._manifest.cluster_id)
+                segment = next(segments)
                 suspect = file if is_base_confirmed else base
                 for encoded in segment.values[store.applied_end - file.first :]:
                     is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
@@ -395,9 +410,14 @@ class Archive:
             store.checkpoint()
 
         try:
-            with location.fetched(base.name) as backup:
+            with ExitStack() as cleanup:
+                try:
+                    backup = cleanup.enter_context(location.fetched(base.name))
+                except StorageRefused as error:
+                    raise _RefusedBase(str(error)) from None
+                progress(0, len(files) - 1)
                 return restore(backup, data_dir, replay=replay, **options)
-        except (UnusableBackup, StorageUnavailable) as error:
+        except UnusableBackup as error:
             raise _UnusableFile(suspect, error) from error
 
 

@@ -11,6 +11,7 @@ It has three steps, which run in separate threads so that a slow one does not ho
 
 Only one archiver runs on an archive: a new one takes over if the manifest has stopped changing, and one that finds
 another's name in it exits. Two can overlap briefly, which is harmless, because a slot has the same value for both.
+The new one therefore copies the log while it waits to take over, before the cluster truncates it.
 """
 
 import json
@@ -19,7 +20,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -46,9 +47,10 @@ from kvstore.admin.archive import (
     read_segment,
     runs_of,
 )
+from kvstore.admin.background import in_background, map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import verify_backup
-from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
+from kvstore.admin.urls import Location, StorageRefused, StorageUnavailable, Version, temporary_file
 from kvstore.state.timeline import Run, last_run_below
 
 logger = logging.getLogger(__name__)
@@ -58,8 +60,8 @@ _PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's pos
 _RECONCILE_MIN_S, _RECONCILE_MAX_S = 5.0, 60.0
 _RETRY_MIN_S, _RETRY_MAX_S = 5.0, 900.0
 _CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
-_READERS: Final = 8  # hide the latency of object storage
-_SMALL_BYTES: Final = 2 << 20  # larger segments are read one at a time, to bound the memory
+_RELEASE_WAIT_S: Final = 2.0  # how long an archiver that must stop waits for the storage
+_RECENT_SLOTS: Final = (1_000, 30_000)  # a start first lists only the files of so many slots
 
 
 class Report(NamedTuple):
@@ -124,6 +126,7 @@ class Archiver(Collector):
         self._jobs = {"base": self._take_base, "prune": self._prune, "drill": self._drill}
         self._manifest = Manifest()
         self._manifest_lock = Lock()
+        self._is_stopping = False
         self._tip: _Tip | None = None
         self._verdicts: dict[File, _Verdict] = {}
         self._reconcile_at = -inf
@@ -146,9 +149,16 @@ class Archiver(Collector):
                 self._run_once()
             else:
                 self._run_until(stop)
-        finally:
-            with suppress(AdminError):
-                self._renew(owner="")
+        except BaseException:
+            wait([in_background(self._release)], _RELEASE_WAIT_S)
+            raise
+        self._release()
+
+    def _release(self) -> None:
+        """Spare the next archiver its wait. Background steps end at their next `_check_running`."""
+        self._is_stopping = True
+        with suppress(AdminError):
+            self._renew(owner="")
 
     def _run_once(self) -> None:
         for _ in range(2):  # the second round copies the slots up to a new base
@@ -170,21 +180,17 @@ class Archiver(Collector):
                 logger.warning("will retry: %s", error)
                 return True
 
-        pool = ThreadPoolExecutor(2)
         running: dict[object, Future[object]] = {}
-        try:
-            while not stop.is_set():
-                began = self._clock()
-                should_wait = attempt(self.follow)
-                for step, is_due in ((self.reconcile, began >= self._reconcile_at), (self.maintain, self.report.due)):
-                    if step in running and running[step].done():
-                        running.pop(step).result()
-                    if is_due and step not in running:
-                        running[step] = pool.submit(attempt, step)
-                if should_wait:
-                    stop.wait(began + self._interval_s - self._clock())
-        finally:
-            pool.shutdown(wait=False)  # its threads end at their next `_check_running`
+        while not stop.is_set():
+            began = self._clock()
+            should_wait = attempt(self.follow)
+            for step, is_due in ((self.reconcile, began >= self._reconcile_at), (self.maintain, self.report.due)):
+                if step in running and running[step].done():
+                    running.pop(step).result()
+                if is_due and step not in running:
+                    running[step] = in_background(partial(attempt, step))
+            if should_wait:
+                stop.wait(began + self._interval_s - self._clock())
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield the metrics."""
@@ -207,30 +213,48 @@ class Archiver(Collector):
 
     def claim(self, stop: Event) -> None:
         """Become the archive's owner, and find where its log ends. This precedes all other steps."""
-        manifest = Manifest.read(self._location, logger.warning)
-        if manifest is not None and manifest.owner:
-            logger.info("waiting up to %g s to see whether %s still runs", self._takeover_s, manifest.owner)
-            deadline = self._clock() + self._takeover_s
-            while self._clock() < deadline:
-                if stop.wait(self._interval_s) or Manifest.read(self._location, logger.warning) != manifest:
-                    raise self._in_use(manifest)
-        manifest = manifest or Manifest()
-        for file in sorted(list_files(self._location), key=lambda file: -file.end):
-            if file.kind != "base" and file.name not in manifest.foreign:
-                with suppress(UnusableBackup):
-                    self._tip = _Tip(file, read_segment(self._location, file, manifest.cluster_id))
-                    manifest = manifest._replace(cluster_id=self._tip.page.header.cluster_id)
-                    break
-        self._manifest = manifest
+        stored = Manifest.read(self._location, logger.warning)
+        self._manifest = stored or Manifest()
+        self._tip = self._find_tip(self._manifest)
+        if self._tip is not None:
+            self._manifest = self._manifest._replace(cluster_id=self._tip.page.header.cluster_id)
         cluster_id = self._read_log(_PRESENT).header.cluster_id
+        if stored is not None and stored.owner:
+            self._wait_for_takeover(stored, stop)
         with suppress(StorageUnavailable):
-            for name in self._location.versions():  # delete what a crash has left
-                if name.endswith(".part") and (name.startswith(MANIFEST) or name[:16].isdigit()):
+            for name in self._location.unfinished_files():
+                if name.startswith(MANIFEST) or name[:16].isdigit():
                     self._location.delete(name)
-        self._manifest = manifest._replace(
-            cluster_id=cluster_id, owner=f"{socket.gethostname()}/{secrets.token_hex(4)}"
-        )
+        owner = f"{socket.gethostname()}/{secrets.token_hex(4)}"
+        self._manifest = self._manifest._replace(cluster_id=cluster_id, owner=owner)
         self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
+
+    def _find_tip(self, manifest: Manifest) -> _Tip | None:
+        """Return the newest intact segment or start. Listing days of files could take longer than the log lasts."""
+        for first_slot in sorted({0, *(max(manifest.end - slots, 0) for slots in _RECENT_SLOTS)}, reverse=True):
+            for file in sorted(list_files(self._location, first_slot), key=lambda file: -file.end):
+                if first_slot and file.end < manifest.end:
+                    break
+                if file.kind != "base" and file.name not in manifest.foreign:
+                    with suppress(UnusableBackup):
+                        return _Tip(file, read_segment(self._location, file, manifest.cluster_id))
+        return None
+
+    def _wait_for_takeover(self, stored: Manifest, stop: Event) -> None:
+        """Copy the log until the manifest has been unchanged for long enough, or raise `AdminError` if it changes."""
+        logger.info("taking over in %g s, unless %s still runs", self._takeover_s, stored.owner)
+        deadline = self._clock() + self._takeover_s
+        while self._clock() < deadline:
+            is_behind = False
+            if self._tip is not None:
+                try:
+                    self._tip = self._copy_log()
+                    is_behind = self._tip.file.end < self._tip.page.applied_end
+                except KvError as error:
+                    logger.warning("will retry: %s", error)
+            is_stopped = stop.wait(0 if is_behind else self._interval_s)
+            if is_stopped or Manifest.read(self._location, logger.warning) != stored:
+                raise self._in_use(stored)
 
     def _renew(self, **changes: Any) -> None:
         """Write the manifest. If the stored one is not the last that was written, the other files may be gone too."""
@@ -254,7 +278,7 @@ class Archiver(Collector):
             raise AdminError(f"{self._location.url} archives cluster {archived:x}, not {actual:x}; use another URL")
 
     def _check_running(self, *_progress: int) -> None:
-        if not self._manifest.owner:
+        if self._is_stopping:
             raise AdminError("the archiver is stopping")
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
@@ -407,10 +431,15 @@ class Archiver(Collector):
         Each call goes back only one intact base further than the last, so a start need not read the whole archive.
         """
         verdicts = {file: known for file, known in self._verdicts.items() if known.version == versions.get(file, ())}
+        self._verdicts = verdicts  # so that what has been read is kept if the storage fails halfway
         oldest_read_end = min((base.end for base in _intact_bases(verdicts)), default=inf)
 
         def read(files: Iterable[File]) -> None:
-            verdicts.update(self._judge_all(present, {file: versions[file] for file in files if file not in verdicts}))
+            unread = [file for file in files if file not in verdicts]
+            results = map_ahead(
+                lambda file: self._judge(present, file, versions[file]), unread, lambda file: versions[file].size_bytes
+            )
+            verdicts.update(zip(unread, results, strict=True))
 
         read(file for file, version in versions.items() if not version.size_bytes or file.name in manifest.foreign)
         for base in reversed(versions):
@@ -422,14 +451,7 @@ class Archiver(Collector):
                 break
         else:
             read(versions)
-        self._verdicts = verdicts
         return verdicts
-
-    def _judge_all(self, present: LogReadResponse, versions: dict[File, Version]) -> dict[File, _Verdict]:
-        is_small = all(version.size_bytes < _SMALL_BYTES for file, version in versions.items() if file.kind != "base")
-        with ThreadPoolExecutor(_READERS if is_small else 1) as pool:
-            verdicts = pool.map(partial(self._judge, present), versions, versions.values())
-            return dict(zip(versions, verdicts, strict=True))
 
     def _judge(self, present: LogReadResponse, file: File, version: Version | None) -> _Verdict:
         self._check_running()
@@ -447,7 +469,7 @@ class Archiver(Collector):
                 runs = runs_of(segment)
         except UnusableBackup as error:
             return _Verdict(version, str(error))
-        except (StorageUnavailable, OSError) as error:
+        except (StorageRefused, OSError) as error:  # a storage that does not answer fails the whole reconciliation
             return _Verdict(None, str(error), is_foreign=file.name in self._manifest.foreign)
         if _is_in_history(file.end, runs, present):
             return _Verdict(version)
@@ -507,8 +529,13 @@ class Archiver(Collector):
             self._read_again([base])
             raise UnusableBackup(problem)
         for file in report.expired:
-            self._check_running()
-            self._location.delete(file.name)
+            if file.kind == "base":  # these go first and in order, so that a crash while deleting leaves no hole
+                self._delete(file)
+        list(map_ahead(self._delete, (file for file in report.expired if file.kind != "base")))
+
+    def _delete(self, file: File) -> None:
+        self._check_running()
+        self._location.delete(file.name)
 
     def _drill(self) -> None:
         if (tip := self._tip) is None or tip.file.end != tip.page.applied_end:
@@ -540,7 +567,7 @@ def _base_and_later_segments(base: File, files: Iterable[File]) -> list[File]:
 
 
 def _files_before(base: File, files: Collection[File]) -> list[File]:
-    """Return the files that a base makes needless. Bases come first, so that a crash while deleting leaves no hole."""
+    """Return the files that a base makes needless."""
     bases = [file for file in files if file.kind == "base" and file < base]
     segments = [file for file in files if file.kind != "base" and file.end < base.end]
     return bases + segments

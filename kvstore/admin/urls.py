@@ -1,32 +1,57 @@
-"""Files in a local directory or in object storage, through fsspec."""
+"""Files in a local directory or in object storage, through fsspec.
+
+This is the one place that repeats failed requests to object storage.
+"""
 
 import errno
+import io
 import os
+import random
 import re
 import secrets
 import shutil
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
 from kvstore.acceptor_log.directory import sync_directory
-from kvstore.admin.errors import AdminError
+from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.s3 import Bucket
 from kvstore.system import platform
 
-_UPLOAD_PART_BYTES: Final = 8 << 20
+T = TypeVar("T")
+
+Warn: TypeAlias = Callable[[str], None]
+Progress: TypeAlias = Callable[[str, int, int | None], None]
+"""Receives an activity in words, the amount that is done, and the total if it is known."""
+
+PATIENCE_S = 120.0  # how long a request is repeated
+_RETRY_MIN_S, _RETRY_MAX_S = 0.1, 2.0
+_WARNING_INTERVAL_S: Final = 10.0
+# Waiting does not help with these. botocore's are given by name, since it is optional.
+_REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, NotImplementedError, ImportError)
+_REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
+_REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
 _TAG_KEYS: Final = ("mtime", "ETag", "etag")  # each library has some of them
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
 
 
 class StorageUnavailable(AdminError):
-    """A file could not be read or written. A retry may succeed."""
+    """A file could not be read or written. That says nothing about its contents."""
+
+
+class StorageRefused(StorageUnavailable):
+    """The storage answered, with an error that waiting will not end, such as a lack of permission."""
 
 
 class Version(NamedTuple):
@@ -39,36 +64,57 @@ class Version(NamedTuple):
 class Location:
     """A directory, given as a path or as an fsspec URL such as `s3://bucket/prefix`.
 
-    A file appears only when it is complete and durable. Methods raise `StorageUnavailable`.
+    A file appears only when it is complete and durable. A request to object storage that fails is repeated for
+    `PATIENCE_S`, and then methods raise `StorageUnavailable`.
+
+    Args:
+        warn: Is told every few seconds while requests are being repeated.
+        progress: Is told about listings, and about transfers of large files.
 
     Attributes:
         url: The URL for messages, without its secrets.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, warn: Warn = lambda _text: None, progress: Progress = lambda *_: None) -> None:
         self._url = url.rstrip("/") or "/"
         self.url = hide_secrets(self._url)
+        self._warn = warn
+        self._warned_at = -inf
+        self._progress = progress
         try:
             self._files, self._root = fsspec.url_to_fs(self._url, use_listings_cache=False)
+            self._bucket = Bucket(self._url) if self._url.startswith(("s3://", "s3a://")) else None
         except Exception as error:  # some libraries connect here
             remedy = "; for S3, install paxos-kvstore[s3]" if isinstance(error, ImportError) else ""
             raise AdminError(f"cannot use {self.url}: {self._explain(error)}{remedy}") from None
 
-    def versions(self) -> dict[str, Version]:
-        """List the files by name. A missing directory has none."""
-        found = []
+    def versions(self, after: str = "") -> dict[str, Version]:
+        """List the files whose names sort after `after`. A missing directory has none."""
+        versions = {}
         with self._errors(""), suppress(FileNotFoundError):
-            if isinstance(self._files, LocalFileSystem):  # older versions give up if a file vanishes meanwhile
-                for path in self._files.ls(self._root, detail=False):
-                    with suppress(FileNotFoundError):
-                        found.append(self._files.info(path))
+            if self._bucket is None:
+                listed = self._retry("", self._list)
             else:
-                found = self._files.ls(self._root, detail=True)
-        return {
-            info["name"].rpartition("/")[2]: Version(info["size"], " ".join(str(info.get(key)) for key in _TAG_KEYS))
+                listed = self._bucket.objects(partial(self._retry, ""), after=after)
+            for name, size_bytes, tag in listed:
+                if name > after:
+                    versions[name] = Version(size_bytes, tag)
+                    self._progress("listing files", len(versions), None)
+        return versions
+
+    def _list(self) -> Iterator[tuple[str, int, str]]:
+        found = []
+        if isinstance(self._files, LocalFileSystem):  # older versions give up if a file vanishes meanwhile
+            for path in self._files.ls(self._root, detail=False):
+                with suppress(FileNotFoundError):
+                    found.append(self._files.info(path))
+        else:
+            found = self._files.ls(self._root, detail=True)
+        return (
+            (info["name"].rpartition("/")[2], info["size"], " ".join(str(info.get(key)) for key in _TAG_KEYS))
             for info in found
             if info["type"] == "file"
-        }
+        )
 
     def describe(self, name: str) -> str:
         """Return the URL of a file, for messages."""
@@ -76,46 +122,100 @@ class Location:
 
     def is_directory(self) -> bool:
         """Return whether the URL names a directory, or a prefix of objects."""
-        with self._errors(""):
-            return bool(self._files.isdir(self._root))
+        with self._errors(""), suppress(FileNotFoundError):
+            if self._bucket is not None:
+                return any(self._bucket.objects(partial(self._retry, ""), page_size=1))
+            # fsspec's `isdir` would answer False for a storage that is unreachable.
+            return bool(self._retry("", partial(self._files.info, self._root))["type"] == "directory")
+        return False
 
     def read(self, name: str) -> bytes | None:
         """Return the contents of a small file, or None if it is missing."""
         with self._errors(name), suppress(FileNotFoundError):
-            return bytes(self._files.cat_file(f"{self._root}/{name}"))
+            if self._bucket is None:
+                return bytes(self._retry(name, partial(self._files.cat_file, f"{self._root}/{name}")))
+            self._bucket.download(partial(self._retry, name), name, content := io.BytesIO(), lambda *_: None)
+            return content.getvalue()
         return None
 
     @contextmanager
     def fetched(self, name: str) -> Iterator[Path]:
-        """Yield a local file with the contents of a file of any size. Raise `OSError` if there is no room for it."""
+        """Yield a local file with the contents of a backup of any size.
+
+        Raises:
+            UnusableBackup: If it is missing.
+            OSError: If there is no room for it.
+        """
+        with _temporary_copy(self.describe(name)) as copy:
+            path = None
+            with self._errors(name, copy=copy), suppress(FileNotFoundError):
+                path = self._fetch(name, copy)
+            if path is None:
+                raise UnusableBackup(f"{self.describe(name)} does not exist")
+            yield path
+
+    def _fetch(self, name: str, copy: Path) -> Path:
         if is_local(self._url):
-            with self._errors(name):
-                (path := Path(self._root, name)).open("rb").close()
-            yield path
-            return
-        options = {"max_concurrency": 1} if "s3" in self._files.protocol else {}  # streams instead of buffering parts
-        with _temporary_copy(self.describe(name)) as path:
-            with self._errors(name, copy=path):
-                self._files.get_file(f"{self._root}/{name}", str(path), **options)
-            yield path
+            (path := Path(self._root, name)).open("rb").close()
+            return path
+        progress = partial(self._progress, "downloading a backup")
+        if self._bucket is None:
+            get = partial(self._files.get_file, f"{self._root}/{name}", str(copy))
+            self._retry(name, lambda: get(callback=_Callback(progress)))
+        else:
+            with copy.open("xb") as file:
+                self._bucket.download(partial(self._retry, name), name, file, progress)
+        return copy
 
     def write(self, name: str, content: bytes | Path) -> None:
         """Create or replace a file. Pass a large one as a path."""
-        path = f"{self._root}/{name}"
+        path, retry = f"{self._root}/{name}", partial(self._retry, name)
+        progress = partial(self._progress, "uploading a backup")
         with self._errors(name):
             if isinstance(self._files, LocalFileSystem):
                 _write_local(Path(path), content)
+            elif self._bucket is not None:
+                with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as file:
+                    self._bucket.upload(retry, name, file, progress)
             elif isinstance(content, bytes):
-                self._files.pipe_file(path, content)
-            elif "s3" in self._files.protocol:  # whose default is to hold ten parts of 50 MiB in memory
-                self._files.put_file(str(content), path, chunksize=_UPLOAD_PART_BYTES, max_concurrency=2)
+                retry(partial(self._files.pipe_file, path, content))
             else:
-                self._files.put_file(str(content), path)
+                retry(lambda: self._files.put_file(str(content), path, callback=_Callback(progress)))
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
         with self._errors(name), suppress(FileNotFoundError):
-            self._files.rm_file(f"{self._root}/{name}")
+            if self._bucket is None:
+                self._retry(name, partial(self._files.rm_file, f"{self._root}/{name}"))
+            else:
+                self._bucket.delete(partial(self._retry, name), name)
+
+    def unfinished_files(self) -> list[str]:
+        """List what interrupted writes have left behind. In object storage, they leave no file."""
+        is_on_disk = isinstance(self._files, LocalFileSystem)
+        return [name for name in self.versions() if name.endswith(".part")] if is_on_disk else []
+
+    def _retry(self, name: str, attempt: Callable[[], T]) -> T:
+        give_up_at, wait_s = inf, _RETRY_MIN_S
+        while True:
+            try:
+                return attempt()
+            except Exception as error:
+                now = time.monotonic()
+                give_up_at = min(give_up_at, now + PATIENCE_S)
+                if self._is_refusal(error) or now >= give_up_at:
+                    raise
+                if now >= self._warned_at + _WARNING_INTERVAL_S:
+                    self._warned_at = now
+                    self._warn(f"{self._failure(name, error)}; trying again for up to {give_up_at - now:.0f} s")
+            time.sleep(random.uniform(wait_s / 2, wait_s))  # noqa: S311 - spreads the attempts of several threads
+            wait_s = min(2 * wait_s, _RETRY_MAX_S)
+
+    def _is_refusal(self, error: Exception) -> bool:
+        if isinstance(self._files, LocalFileSystem) or isinstance(error, _REFUSALS):
+            return True
+        names = {type(error).__name__, type(error.__context__).__name__}
+        return getattr(error, "errno", None) in _REFUSAL_ERRNOS or not names.isdisjoint(_REFUSAL_NAMES)
 
     @contextmanager
     def _errors(self, name: str, *, copy: Path | None = None) -> Iterator[None]:
@@ -124,7 +224,13 @@ class Location:
         except Exception as error:  # each storage library has exception types of its own
             if copy is not None and getattr(error, "errno", None) == errno.ENOSPC:
                 raise OSError(errno.ENOSPC, "no room for the download; set TMPDIR", str(copy)) from None
-            raise StorageUnavailable(f"cannot access {self.describe(name)}: {self._explain(error, name)}") from None
+            if self._is_refusal(error):
+                raise StorageRefused(self._failure(name, error)) from None
+            remedy = f"gave up after {PATIENCE_S:g} s; try again when the storage answers"
+            raise StorageUnavailable(f"{self._failure(name, error)}; {remedy}") from None
+
+    def _failure(self, name: str, error: Exception) -> str:
+        return f"cannot access {self.describe(name)}: {self._explain(error, name)}"
 
     def _explain(self, error: Exception, name: str = "") -> str:
         """Describe a library's error, which may quote any part of the URL."""
@@ -132,6 +238,15 @@ class Location:
         words = set(re.findall(r"[^\W_]+", f"{found} {unquote(found)}".lower()))
         text = f"{type(error).__name__}: {error}"
         return re.sub(r"[^\W_]+", lambda word: "***" if word[0].lower() in words else word[0], text)
+
+
+class _Callback(fsspec.Callback):  # type: ignore[misc]
+    def __init__(self, progress: Callable[[int, int | None], None]) -> None:
+        super().__init__()
+        self._progress = progress
+
+    def call(self, *_arguments: object, **_keywords: object) -> None:
+        self._progress(self.value, self.size)
 
 
 def hide_secrets(url: str) -> str:
@@ -170,12 +285,12 @@ def temporary_file() -> Iterator[Path]:
 
 
 @contextmanager
-def saving_to(target: str) -> Iterator[Path]:
+def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
     """Yield a path to write to. If `target` is a URL or `-`, send the finished file there."""
     if is_local(target):
         yield Path(target)
         return
-    location, name = (None, "") if target == "-" else _split(target)
+    location, name = (None, "") if target == "-" else _split(target, warn, progress)
     with temporary_file() as path:
         yield path
         if location is not None:
@@ -187,7 +302,7 @@ def saving_to(target: str) -> Iterator[Path]:
 
 
 @contextmanager
-def fetched(source: str) -> Iterator[Path]:
+def fetched(source: str, warn: Warn, progress: Progress) -> Iterator[Path]:
     """Yield a local file with the contents of a path, a URL or, for `-`, standard input."""
     if is_local(source):
         yield Path(source)
@@ -197,16 +312,16 @@ def fetched(source: str) -> Iterator[Path]:
                 shutil.copyfileobj(sys.stdin.buffer, file)
             yield path
     else:
-        location, name = _split(source)
+        location, name = _split(source, warn, progress)
         with location.fetched(name) as path:
             yield path
 
 
-def _split(url: str) -> tuple[Location, str]:
+def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
     directory, _, name = url.rpartition("/")
     if "@" in name and hide_secrets(url) != f"{hide_secrets(directory)}/{name}":  # the slash is in the password
         raise AdminError(f"{hide_secrets(url)} must end with a file name")
-    return Location(directory), name
+    return Location(directory, warn, progress), name
 
 
 @contextmanager

@@ -9,11 +9,13 @@ import shutil
 import signal
 import sqlite3
 import ssl
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
+from socketserver import ThreadingTCPServer
 from threading import Event
 from typing import Any, Final, TextIO
 
@@ -23,7 +25,7 @@ from kvclient import Client, KvError, PermissionDenied
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode
 from kvclient.cli.credentials import CredentialOptions, credential_options
-from prometheus_client import REGISTRY, start_http_server
+from prometheus_client import REGISTRY, MetricsHandler
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
@@ -31,8 +33,10 @@ from rich.table import Table
 
 from kvstore.acceptor_log.directory import refuse_older_format
 from kvstore.acceptor_log.errors import StorageError
+from kvstore.admin import urls
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
+from kvstore.admin.background import in_background
 from kvstore.admin.check import check_log, check_state, copy_and_verify_log
 from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, examine
 from kvstore.admin.errors import AdminError, require_file
@@ -47,10 +51,13 @@ from kvstore.admin.urls import Location, fetched, hide_secrets, is_local, saving
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
+from kvstore.net.listener import bind_socket
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.system.output import DroppedLines, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
+
+_PROGRESS_LINE_INTERVAL_S: Final = 5.0
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)
@@ -248,10 +255,13 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
     target = str(prepare_backup_path(Path(path))) if keep else path
-    with saving_to(target) as backup, credentials.connect(Client, endpoints) as client, _progress() as progress:
-        task = progress.add_task(f"downloading from {endpoints}", total=None)
+    with (
+        _activities() as progress,
+        saving_to(target, _warn, progress) as backup,
+        credentials.connect(Client, endpoints) as client,
+    ):
         size_bytes = client.maintenance.snapshot(
-            backup, progress=lambda done, remaining: progress.update(task, completed=done, total=done + remaining)
+            backup, progress=lambda done, remaining: progress("downloading a snapshot", done, done + remaining)
         )
     click.echo(
         f"saved {size_bytes} bytes to {'standard output' if path == '-' else hide_secrets(target)}", err=path == "-"
@@ -298,10 +308,14 @@ def archive(
     logging.getLogger("kvstore").setLevel(logging.INFO)
     if is_local(url):
         resolve_directory(Path(url).expanduser())  # another user who had made it could delete the archive
-    with credentials.connect(Client, endpoints) as client, contextlib.suppress(KeyboardInterrupt):
+    with (
+        credentials.connect(Client, endpoints) as client,
+        contextlib.suppress(*() if once else (KeyboardInterrupt,)),  # the normal way to stop a service
+        _activities() if once else contextlib.nullcontext(lambda *_: None) as progress,
+    ):
         archiver = Archiver(
             client,
-            Location(url),
+            Location(url, logging.getLogger("kvstore.admin").warning, progress),
             base_interval_s=base_hours * 3600,
             keep_s=keep_hours * 3600,
             drill_interval_s=drill_hours * 3600,
@@ -310,14 +324,29 @@ def archive(
             for collector in (archiver, DroppedLines()):
                 REGISTRY.register(collector)
                 click.get_current_context().call_on_close(partial(REGISTRY.unregister, collector))
-            try:
-                start_http_server(metrics_port)
-            except OSError as error:
-                raise AdminError(f"cannot listen on --metrics-port {metrics_port}: {error.strerror}") from error
+            click.get_current_context().with_resource(_serving_metrics(metrics_port))
         try:
             archiver.run(Event(), once=once)
         except PermissionDenied as error:
             raise AdminError(f"{error}; the archiver needs a user with the role root") from error
+
+
+@contextlib.contextmanager
+def _serving_metrics(port: int) -> Iterator[None]:
+    """Serve the metrics on all addresses of IPv4 and IPv6, as a node does."""
+    with ThreadingTCPServer(("", port), MetricsHandler, bind_and_activate=False) as server:
+        server.daemon_threads = True
+        server.socket.close()
+        try:
+            server.socket = bind_socket(f"[::]:{port}")
+            server.server_activate()
+        except OSError as error:
+            raise AdminError(f"cannot listen on --metrics-port {port}: {error.strerror}") from error
+        in_background(partial(server.serve_forever, poll_interval=0.1))
+        try:
+            yield
+        finally:
+            server.shutdown()
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")
@@ -329,11 +358,10 @@ def spans(*, url: str, verify: bool) -> None:
     The exit status is 1 if a file is missing or, with --verify, damaged.
     """
     problems: list[str] = []
-    archive = Archive(Location(url), problems.append)
-    if verify:
-        with _progress() as progress:
-            task = progress.add_task("replaying", total=None)
-            archive.verify(lambda done, total: progress.update(task, completed=done, total=total))
+    with _activities() as progress:
+        archive = Archive(Location(url, _warn, progress), problems.append)
+        if verify:
+            archive.verify(partial(progress, "replaying segments"))
     planner = archive.planner()
     problems += [f"{span.missing}; restore up to {span.files[-1].moment}" for span in planner.spans if span.missing]
     if planner.spans or not problems:
@@ -436,20 +464,19 @@ def restore_command(
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
     options: dict[str, Any] = {"bump_revision": bump_revision, "mark_compacted": mark_compacted}
-    if source != "-" and Location(source).is_directory():
-        with _progress() as progress:
-            task = progress.add_task(f"restoring {escape(hide_secrets(source))}", total=None)
-            summary, last = Archive(Location(source), _warn).restore(
-                to, data_dir, progress=lambda done, total: progress.update(task, completed=done, total=total), **options
-            )
-        if not isinstance(to, int):
-            click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
-    elif to is not None:
-        raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
-    else:
-        with fetched(source) as backup, _progress() as progress:
-            task = progress.add_task(f"copying {backup.name}", total=backup.stat().st_size if backup.exists() else None)
-            summary = restore(backup, data_dir, progress=partial(progress.advance, task), **options)
+    last = None
+    with _activities() as progress:
+        location = None if source == "-" else Location(source, _warn, progress)
+        if location is not None and location.is_directory():
+            replayed = partial(progress, "replaying segments")
+            summary, last = Archive(location, _warn).restore(to, data_dir, progress=replayed, **options)
+        elif to is not None:
+            raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
+        else:
+            with fetched(source, _warn, progress) as backup:
+                summary = _restore_backup(backup, data_dir, progress, options)
+    if last is not None and not isinstance(to, int):
+        click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
     if bump_revision is None:
         click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
     elif bump_revision:
@@ -464,6 +491,17 @@ def restore_command(
         f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.sha256_prefix}; "
         "restore the same backup for every other node, then start them"
     )
+
+
+def _restore_backup(backup: Path, data_dir: Path, progress: urls.Progress, options: dict[str, Any]) -> RestoreSummary:
+    done_bytes, total_bytes = 0, backup.stat().st_size if backup.exists() else None
+
+    def advance(size_bytes: int) -> None:
+        nonlocal done_bytes
+        done_bytes += size_bytes
+        progress("copying the backup", done_bytes, total_bytes)
+
+    return restore(backup, data_dir, progress=advance, **options)
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin rebuild kv-data/2")
@@ -576,6 +614,26 @@ def _print_rows(columns: Iterable[str], rows: Iterable[Sequence[str]], output: s
 def _progress() -> Progress:
     """Return a progress bar. It is disabled outside a terminal, where it would print an empty line."""
     return Progress(console=_errors, transient=True, disable=not _errors.is_terminal)
+
+
+@contextlib.contextmanager
+def _activities() -> Iterator[urls.Progress]:
+    """Show the progress of successive activities: as a bar in a terminal, and elsewhere as a line every few seconds."""
+    with _progress() as bar:
+        task = bar.add_task("starting", total=None)
+        line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
+
+        def show(activity: str, done: int, total: int | None) -> None:
+            nonlocal line_at
+            if not bar.disable:
+                if bar.tasks[0].description != activity:
+                    bar.reset(task, description=activity)  # or the estimate would use the last activity's speed
+                bar.update(task, completed=done, total=total)
+            elif time.monotonic() >= line_at:
+                line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
+                click.echo(f"{activity}: {done / total:.0%}" if total else f"{activity}: {done:,}", err=True)
+
+        yield show
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.admin.archive import MANIFEST, Archive, File, list_files
 from kvstore.admin.archiver import Archiver, Report
 from kvstore.admin.restore import write_backup
-from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
+from kvstore.admin.urls import Location, StorageRefused, Version, temporary_file
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
@@ -34,11 +34,11 @@ class FaultyLocation(Location):
         if name != MANIFEST:
             self.meanwhile.pop(operation, lambda: None)()
         if {operation, f"{operation} {name.rpartition('.')[2]}"} & self.denied:
-            raise StorageUnavailable(f"may not {operation} {name}")
+            raise StorageRefused(f"may not {operation} {name}")
 
-    def versions(self) -> dict[str, Version]:
+    def versions(self, after: str = "") -> dict[str, Version]:
         self._begin("list")
-        return super().versions()
+        return super().versions(after)
 
     def read(self, name: str) -> bytes | None:
         self._begin("read", name)

@@ -321,7 +321,7 @@ def test_restore_needs_no_more_room_than_the_node(rig, tmp_path, monkeypatch):
 
 
 def test_base_is_not_blamed_for_a_full_temporary_directory(rig, directory, tmp_path, monkeypatch):
-    def fail(*_arguments):
+    def fail(*_arguments, **_keywords):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.get_file", fail)

@@ -1,0 +1,166 @@
+"""Transfers to and from S3, one request at a time.
+
+s3fs provides the settings, the credentials and the connections. Its transfers are not used: they repeat failed requests
+silently in three nested loops, can wait for ever on an upload, and start a large file again if one of its parts fails.
+Here each request has a timeout, and the caller decides how to repeat it.
+"""
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from math import ceil
+from typing import Any, BinaryIO, Final, Protocol, TypeVar
+
+import fsspec
+from fsspec.asyn import sync
+
+from kvstore.admin.background import CONCURRENCY
+
+T = TypeVar("T")
+
+TIMEOUT_MIN_S = 5.0
+_TOOK_MAX_S: Final = 10.0  # limits how far the timeout of a small request grows while nothing answers
+_TIMEOUT_FACTOR: Final = 4  # a request may take this many times as long as the last of its size
+_UNMEASURED_BYTES_PER_S: Final = 200_000
+_PART_BYTES: Final = 8 << 20
+_PARTS_MAX: Final = 10_000
+_CHUNK_BYTES: Final = 1 << 20
+_ABORT_TIMEOUT_S: Final = 1.0
+
+
+class Retry(Protocol):
+    """Calls `attempt` until it succeeds, or raises its error."""
+
+    def __call__(self, attempt: Callable[[], T], /) -> T:
+        """Return the result of the attempt that succeeded."""
+
+
+class Bucket:
+    """The bucket of an `s3://` URL, whose path is the *prefix*. Methods raise the errors of s3fs and botocore."""
+
+    def __init__(self, url: str) -> None:
+        config = fsspec.config.conf.get("s3", {}).get("config_kwargs", {}) | {
+            "retries": {"total_max_attempts": 1},
+            "connect_timeout": None,
+            "read_timeout": None,
+            "max_pool_connections": 2 * CONCURRENCY,
+        }
+        self._files, root = fsspec.url_to_fs(url, config_kwargs=config)
+        self._files.retries = 1
+        self._files.connect()
+        self._name, path, _ = self._files.split_path(root)
+        self._prefix = f"{path}/" if path else ""
+        self._took_s: dict[int, float] = {}  # by the magnitude of the request's size
+
+    def objects(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
+        """Yield the name, size and ETag of each object directly below the prefix, by name."""
+        position = {"StartAfter": self._prefix + after} if after else {}
+
+        def read_page() -> Any:
+            page = self._call("list_objects_v2", Prefix=self._prefix, Delimiter="/", MaxKeys=page_size, **position)
+            if "IsTruncated" not in page:  # or an empty body would be taken for an empty archive
+                raise ConnectionError("the listing is incomplete")
+            return page
+
+        while True:
+            page = retry(read_page)
+            for each in page.get("Contents", ()):
+                yield each["Key"].removeprefix(self._prefix), each["Size"], each.get("ETag", "")
+            if not page["IsTruncated"]:
+                return
+            position = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def download(self, retry: Retry, name: str, file: BinaryIO, progress: Callable[[int, int], None]) -> None:
+        """Copy an object to an empty file. After a failure, continue with the first byte that is missing."""
+        first: dict[str, Any] = {}  # the response with which the file begins
+
+        def read_rest() -> bool:
+            start = file.tell()
+            rest = {"Range": f"bytes={start}-"} if start else {}
+            response = self._call("get_object", Key=self._prefix + name, **rest)
+            try:
+                if not start:
+                    first.update(response)
+                elif response.get("ETag") != first.get("ETag") or "ContentRange" not in response:
+                    file.truncate(file.seek(0))
+                    raise ConnectionError("the object was replaced during the download")
+                while file.tell() < first["ContentLength"]:
+                    try:
+                        chunk = self._read_chunk(response["Body"])
+                    except Exception:
+                        if file.tell() == start:
+                            raise
+                        return False  # an attempt that has made progress does not count as failed
+                    file.write(chunk)
+                    progress(file.tell(), first["ContentLength"])
+                return True
+            finally:
+                self._files.loop.call_soon_threadsafe(response["Body"].close)
+
+        while not retry(read_rest):
+            pass
+
+    def upload(self, retry: Retry, name: str, file: BinaryIO, progress: Callable[[int, int], None]) -> None:
+        """Create or replace an object, holding one part in memory. After a failure, only that part is sent again."""
+
+        def call(method: str, **arguments: Any) -> Any:
+            return retry(partial(self._call, method, Key=self._prefix + name, **arguments))
+
+        size_bytes = file.seek(0, os.SEEK_END)
+        file.seek(0)
+        if size_bytes < 2 * _PART_BYTES:
+            call("put_object", Body=file.read())
+            return
+        upload_id = call("create_multipart_upload")["UploadId"]
+        parts: list[dict[str, Any]] = []
+        try:
+            while part := file.read(max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))):
+                progress(file.tell() - len(part), size_bytes)
+                number = len(parts) + 1
+                response = call("upload_part", UploadId=upload_id, PartNumber=number, Body=part)
+                parts.append({"PartNumber": number, "ETag": response["ETag"]})
+            try:
+                call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts})
+            except FileNotFoundError:  # the upload is gone, perhaps because an attempt whose answer was lost ended it
+                if call("head_object")["ContentLength"] != size_bytes:
+                    raise
+        except BaseException:
+            with suppress(Exception):  # the parts would cost money
+                arguments = {"Bucket": self._name, "Key": self._prefix + name, "UploadId": upload_id}
+                self._files.call_s3("abort_multipart_upload", timeout=_ABORT_TIMEOUT_S, **arguments)
+            raise
+
+    def delete(self, retry: Retry, name: str) -> None:
+        """Delete an object if it exists."""
+        retry(partial(self._call, "delete_object", Key=self._prefix + name))
+
+    def _call(self, method: str, **arguments: Any) -> Any:
+        request = partial(self._files.call_s3, method, Bucket=self._name, **self._files.req_kw, **arguments)
+        size_bytes = len(arguments.get("Body", b""))
+        magnitude = (size_bytes // _UNMEASURED_BYTES_PER_S).bit_length()
+        began = time.monotonic()
+        took_s = self._took_s.get(magnitude, size_bytes / _UNMEASURED_BYTES_PER_S)
+        try:
+            response = _wait(request, TIMEOUT_MIN_S + _TIMEOUT_FACTOR * took_s)
+        except TimeoutError:
+            # The storage may only have become slow, so the next attempt gets longer.
+            self._took_s[magnitude] = min((time.monotonic() - began) / 2, _TOOK_MAX_S * 2**magnitude)
+            raise
+        self._took_s[magnitude] = time.monotonic() - began
+        return response
+
+    def _read_chunk(self, body: Any) -> bytes:
+        """Return as much of a body as has arrived, so that the timeout ends only a download that stands still."""
+        read = partial(sync, self._files.loop, body.read, _CHUNK_BYTES)
+        if not (chunk := _wait(read, TIMEOUT_MIN_S + _TIMEOUT_FACTOR * self._took_s.get(0, 0.0))):
+            raise ConnectionError("the response ended early")
+        return bytes(chunk)
+
+
+def _wait(request: Callable[..., T], timeout_s: float) -> T:
+    try:
+        return request(timeout=timeout_s)
+    except TimeoutError:  # fsspec's has no message
+        raise TimeoutError(f"no answer in {timeout_s:.0f} s") from None

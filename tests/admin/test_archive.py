@@ -14,6 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 from random import Random
 from threading import Event
+from unittest import mock
 
 import pytest
 import yaml
@@ -140,6 +141,33 @@ def test_gap(rig, directory):
     flip_bit(directory / rig.files("base")[-1].name)
     with pytest.raises(AdminError, match="last moment that can be restored is revision 1 "):  # not an older state
         rig.restore()
+
+
+@pytest.mark.kv_cluster(nodes=1, log_retention_mib=1)
+def test_no_gap_while_waiting_to_take_over_from_a_killed_archiver(rig):
+    class BusyCluster(Event):
+        def wait(self, timeout=None):  # in 15 s, the cluster writes three times what its log retains
+            rig.monotonic_s += timeout
+            rig.client.put("k", "x" * round(200_000 * timeout))
+            return False
+
+    rig.archiver = Archiver(rig.client, rig.location, clock=lambda: rig.monotonic_s)
+    rig.archiver.claim(BusyCluster())
+    assert rig.monotonic_s >= 15
+    assert rig.step().is_whole
+    assert (rig.metric("gaps"), rig.metric("problems"), len(rig.files("start"))) == (0, 0, 1)
+
+
+def test_start_lists_only_the_newest_files(rig, monkeypatch):
+    for value in "abcdef":
+        rig.put(value)
+    monkeypatch.setattr("kvstore.admin.archiver._RECENT_SLOTS", (1, 3))
+    with mock.patch.object(rig.location, "versions", wraps=rig.location.versions) as versions:
+        rig.start()
+    assert versions.call_args_list[0].args[0]
+    assert mock.call("") not in versions.call_args_list
+    rig.put("g")
+    assert all(earlier.end == later.first for earlier, later in pairwise(rig.files("log")))
 
 
 @pytest.mark.kv_cluster(nodes=3)
@@ -296,6 +324,15 @@ def test_restore_falls_back_to_an_older_base(rig, directory, tmp_path, damage):
     assert (result.exit_code, "has 1 keys at revision 3" in result.output) == (0, True)
     assert f"warning: {directory / newest.name}" in result.output
     assert rig.archiver.reconcile().due == {"base"}
+
+
+def test_restore_falls_back_from_a_base_that_the_storage_refuses(rig, tmp_path):
+    rig.put("a", hours=7)
+    rig.location.denied = {"read base"}
+    with pytest.raises(StorageUnavailable, match="may not read"):  # and not that there is no usable base
+        Archive(rig.location).restore(None, tmp_path / "new")
+    rig.location.meanwhile["read"] = lambda: rig.location.meanwhile.update(read=rig.location.denied.clear)
+    assert Archive(rig.location).restore(None, tmp_path / "new")[0].keys == 1
 
 
 def test_restore_needs_no_more_room_than_the_node(rig, tmp_path, monkeypatch):

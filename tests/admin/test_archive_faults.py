@@ -12,7 +12,6 @@ from random import Random
 import pytest
 from kvclient import Client, Compacted
 
-from benchmarks.object_store import ObjectStore
 from kvstore.admin.archive import MANIFEST, File, list_files
 from kvstore.admin.urls import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
@@ -158,24 +157,6 @@ def run_trial(url: str, seed: int, rounds: int) -> None:
 )
 def test_directory(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds)
-
-
-@pytest.fixture(scope="module")
-def running_object_store(tmp_path_factory):
-    store = ObjectStore(tmp_path_factory.mktemp("s3"))
-    try:
-        store.start()
-        yield store
-    finally:
-        store.kill()
-
-
-@pytest.fixture
-def bucket(running_object_store, monkeypatch):
-    """Provide the URL of a bucket. Only other processes may use it, because the S3 library's thread never ends."""
-    for name, value in running_object_store.environment.items():
-        monkeypatch.setenv(name, value)
-    return running_object_store.url
 
 
 @pytest.mark.needs("weed")

@@ -1,0 +1,238 @@
+"""Every command that uses object storage, while that is slow, hangs or fails."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from threading import Barrier, Event
+
+import pytest
+from kvclient.cli.common import ExitCode
+
+from kvstore.admin.background import CONCURRENCY, map_ahead
+from kvstore.net.ports import free_base_port
+from tests.admin.archives import rigged
+from tests.admin.http_proxy import FAULTS, Proxy, running_proxy
+from tests.docs.pages import ROOT
+from tests.metrics import scrape
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
+needs_s3 = pytest.mark.needs("weed")
+
+# Runs the commands between semicolons in one process, with shorter waits and smaller parts.
+IMPATIENT = """
+import sys
+from kvstore.admin import s3, urls
+from kvstore.cli.admin import cli
+s3.TIMEOUT_MIN_S, s3._PART_BYTES, s3._UNMEASURED_BYTES_PER_S = 0.1, 5 << 20, 100 << 20
+urls.PATIENCE_S, urls._RETRY_MIN_S = float(sys.argv[1]), 0.01
+for command in sys.argv[2].split(";"):
+    try:
+        cli(command.split())
+    except SystemExit as exit:
+        print("exit status", exit.code, flush=True)
+"""
+BLAME = ("ignoring it", "unusable", "altered", "damaged", "last moment", "no usable")
+
+
+def run_commands(*commands: str, patience_s: float = WAIT_S) -> tuple[list[int], str]:
+    """Return the exit statuses and the output of `kv-admin` commands."""
+    arguments = [sys.executable, "-c", IMPATIENT, str(patience_s), ";".join(commands)]
+    output = subprocess.check_output(arguments, stderr=subprocess.STDOUT, text=True, cwd=ROOT)
+    print(output)
+    assert not [word for word in BLAME if word in output]
+    return [int(line.split()[-1]) for line in output.splitlines() if line.startswith("exit status")], output
+
+
+@contextmanager
+def started(*arguments: object, **environment: str) -> Iterator["subprocess.Popen[str]"]:
+    command = [sys.executable, "-m", "kvstore.cli.admin", *map(str, arguments)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=os.environ | environment) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def proxy(bucket, monkeypatch) -> Iterator[Proxy]:
+    with running_proxy(os.environ["AWS_ENDPOINT_URL"]) as proxy:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.url)
+        yield proxy
+
+
+@pytest.fixture
+def url(bucket, tmp_path) -> str:
+    return f"{bucket}/{tmp_path.name}"
+
+
+@pytest.fixture
+def archive(kv_client, tmp_path, url) -> str:
+    """Provide an archive with 40 segments, each of which adds a key."""
+    with rigged(kv_client, str(tmp_path / "archive")) as rig:
+        rig.start()
+        rig.step()
+        for number in range(40):
+            kv_client.put(f"k{number}", "value")
+            rig.archiver.follow()
+        rig.archiver._release()
+    upload = "import s3fs, sys; s3fs.S3FileSystem().put(*sys.argv[1:], recursive=True)"
+    subprocess.run([sys.executable, "-c", upload, tmp_path / "archive", url], check=True)
+    return url
+
+
+@needs_s3
+@pytest.mark.parametrize("fault", ["each in turn", *(pytest.param(each, marks=pytest.mark.soak) for each in FAULTS)])
+def test_commands_succeed_if_every_request_fails_at_first(kv_cluster, kv_client, proxy, url, tmp_path, fault):
+    faults = FAULTS if fault == "each in turn" else (fault,)
+    attempts: Counter[tuple[str, str]] = Counter()
+    failures: Counter[str] = Counter()
+
+    def fail_every_other_attempt(method: str, path: str) -> str | None:
+        attempts[method, path] += 1
+        if attempts[method, path] % 2 == 0:
+            return None
+        failures[method] += 1
+        return faults[failures[method] % len(faults)]
+
+    proxy.fault = fail_every_other_attempt
+    endpoint = kv_cluster.endpoint(1)
+    kv_client.put("first", "value")
+    assert run_commands(f"archive {endpoint} {url} --once")[0] == [0]
+    for number in range(11):  # so that a backup has several parts
+        kv_client.put(f"k{number}", os.urandom(1 << 20))
+    statuses, output = run_commands(
+        f"archive {endpoint} {url} --once --drill-hours 1",
+        f"spans {url} --verify",
+        f"restore {url} --data-dir {tmp_path}/from-log",
+        f"backup {endpoint} {url}-backup",
+        f"restore {url}-backup --data-dir {tmp_path}/from-backup",
+        f"archive {endpoint} {url} --once --base-hours 0.001 --keep-hours 0",
+    )
+    assert (statuses, output.count("has 12 keys")) == ([0] * 6, 2)
+    assert "trying again" in output
+    assert failures.keys() >= {"GET", "PUT", "POST"}
+
+
+@needs_s3
+def test_restore_outlasts_eight_seconds_of_503(archive, proxy, tmp_path):
+    began_at = []
+
+    def fail(_method: str, path: str) -> str | None:
+        if path.endswith(".log"):
+            began_at.append(time.monotonic())
+        return "503" if len(began_at) > 5 and time.monotonic() < began_at[5] + 8 else None
+
+    proxy.fault = fail
+    with started("restore", archive, "--data-dir", tmp_path / "new") as restore:
+        errors = restore.communicate()[1]
+    assert (restore.returncode, "trying again" in errors, "replaying segments: " in errors) == (0, True, True), errors
+
+
+@needs_s3
+@pytest.mark.parametrize("suffix", [".log", ".base"])
+def test_unreachable_file_is_not_called_damaged(kv_cluster, archive, proxy, tmp_path, suffix):
+    proxy.fault = lambda _method, path: "503" if path.endswith(suffix) else None
+    statuses, output = run_commands(
+        f"restore {archive} --data-dir {tmp_path}/new",
+        f"spans {archive} --verify",
+        f"archive {kv_cluster.endpoint(1)} {archive} --once",
+        patience_s=0.5,
+    )
+    assert statuses == [ExitCode.FAILED] * 3
+    assert output.count("try again when the storage answers") == 3
+    assert not (tmp_path / "new").exists()
+
+
+@needs_s3
+def test_segments_are_read_with_one_request_each_and_many_at_once(archive, proxy, tmp_path):
+    requests, barrier = [], Barrier(CONCURRENCY // 2)
+
+    def wait_for_others(_method: str, path: str) -> None:
+        if path.endswith(".log"):
+            requests.append(path)
+            if 3 < len(requests) <= 3 + barrier.parties:
+                barrier.wait(WAIT_S)
+
+    proxy.fault = wait_for_others
+    with started("restore", archive, "--data-dir", tmp_path / "new") as restore:
+        assert restore.wait() == 0
+    assert not barrier.broken
+    assert 40 <= len(requests) < 60
+
+
+@pytest.mark.parametrize(("size_bytes", "ahead_max"), [(1, CONCURRENCY), (5 << 20, 3), (1 << 30, 1)])
+def test_reading_ahead_is_bounded(size_bytes, ahead_max):
+    offered = []
+    items = (offered.append(number) or number for number in range(100))
+    for number, result in enumerate(map_ahead(str, items, lambda _item: size_bytes)):
+        assert result == str(number)
+        assert len(offered) <= number + ahead_max + 1  # the last that was offered has not been started
+
+
+@needs_s3
+def test_download_that_advances_is_continued_however_often_it_breaks(kv_cluster, kv_client, proxy, url, tmp_path):
+    kv_client.put("k", os.urandom(100_000))
+    downloads = []
+
+    def truncate(method: str, path: str) -> str | None:
+        if method == "GET" and path.endswith("-backup"):
+            downloads.append(path)
+            return "truncated body" if len(downloads) < 10 else None
+        return None
+
+    proxy.fault = truncate
+    commands = f"backup {kv_cluster.endpoint(1)} {url}-backup", f"restore {url}-backup --data-dir {tmp_path}/new"
+    assert run_commands(*commands)[0] == [0, 0]
+
+
+@needs_s3
+@pytest.mark.parametrize(
+    ("command", "method", "suffix", "signal_number", "status"),
+    [
+        ("restore {url} --data-dir {new}", "GET", ".log", signal.SIGINT, ExitCode.INTERRUPTED),
+        ("spans {url} --verify", "GET", ".base", signal.SIGTERM, ExitCode.INTERRUPTED),
+        ("backup {endpoint} {url}-backup", "PUT", "-backup", signal.SIGTERM, ExitCode.INTERRUPTED),
+        ("archive {endpoint} {url}", "GET", ".base", signal.SIGTERM, 0),
+    ],
+)
+def test_signal_ends_a_command_whose_storage_hangs(
+    kv_cluster, archive, proxy, tmp_path, command, method, suffix, signal_number, status
+):
+    is_hanging = Event()
+
+    def hang(actual_method: str, path: str) -> str | None:
+        if actual_method == method and path.endswith(suffix):
+            is_hanging.set()
+        return "hang" if is_hanging.is_set() else None
+
+    proxy.fault = hang
+    (scratch := tmp_path / "scratch").mkdir()
+    arguments = command.format(url=archive, new=scratch / "new", endpoint=kv_cluster.endpoint(1)).split()
+    with started(*arguments, TMPDIR=str(scratch)) as process:
+        assert is_hanging.wait(WAIT_S)
+        process.send_signal(signal_number)
+        errors = process.communicate(timeout=WAIT_S)[1]
+    assert (process.returncode, "Traceback" in errors, list(scratch.iterdir())) == (status, False, []), errors
+
+
+def test_metrics_listen_on_ipv4_and_ipv6(kv_cluster, tmp_path):
+    port = free_base_port(nodes=1)
+    with started("archive", kv_cluster.endpoint(1), tmp_path / "archive", "--metrics-port", int(port)) as archiver:
+        assert any("saved a base" in line for line in archiver.stderr)
+        for host in ("127.0.0.1", "[::1]") if has_ipv6_loopback() else ("127.0.0.1",):
+            assert scrape(f"{host}:{int(port)}")("kvstore_archive_keep_seconds") == 48 * 3600
+
+
+def has_ipv6_loopback() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True

@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from functools import partial
 from itertools import pairwise
 from math import inf
 from threading import Event, Lock
@@ -47,11 +46,12 @@ from kvstore.admin.archive import (
     read_segment,
     runs_of,
 )
-from kvstore.admin.background import in_background, map_ahead
+from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import verify_backup
 from kvstore.admin.urls import Location, StorageRefused, StorageUnavailable, Version, temporary_file
 from kvstore.state.timeline import Run, last_run_below
+from kvstore.system.threads import start_in_own_thread
 
 logger = logging.getLogger(__name__)
 
@@ -150,7 +150,7 @@ class Archiver(Collector):
             else:
                 self._run_until(stop)
         except BaseException:
-            wait([in_background(self._release)], _RELEASE_WAIT_S)
+            wait([start_in_own_thread(self._release)], _RELEASE_WAIT_S)
             raise
         self._release()
 
@@ -188,7 +188,7 @@ class Archiver(Collector):
                 if step in running and running[step].done():
                     running.pop(step).result()
                 if is_due and step not in running:
-                    running[step] = in_background(partial(attempt, step))
+                    running[step] = start_in_own_thread(attempt, step)
             if should_wait:
                 stop.wait(began + self._interval_s - self._clock())
 

@@ -1,31 +1,17 @@
-"""Threads that wait for storage. Unlike those of an executor, they never keep an interrupted command from exiting."""
+"""Requests to storage that run ahead of their use, on threads that never keep an interrupted command from exiting."""
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future
-from functools import partial
-from threading import Thread
 from typing import Final, TypeVar
+
+from kvstore.system.threads import start_in_own_thread
 
 T = TypeVar("T")
 Item = TypeVar("Item")
 
 CONCURRENCY: Final = 16
 _AHEAD_BYTES_MAX: Final = 16 << 20
-
-
-def in_background(function: Callable[[], T]) -> "Future[T]":
-    """Call a function in a daemon thread."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:
-            future.set_exception(error)
-
-    Thread(target=run, daemon=True).start()
-    return future
 
 
 def map_ahead(
@@ -40,6 +26,6 @@ def map_ahead(
         size = size_bytes(item)
         while started and (len(started) == CONCURRENCY or size + sum(each for _, each in started) > _AHEAD_BYTES_MAX):
             yield started.popleft()[0].result()
-        started.append((in_background(partial(function, item)), size))
+        started.append((start_in_own_thread(function, item), size))
     while started:
         yield started.popleft()[0].result()

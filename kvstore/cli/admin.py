@@ -36,7 +36,6 @@ from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin import urls
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
-from kvstore.admin.background import in_background
 from kvstore.admin.check import check_log, check_state, copy_and_verify_log
 from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, examine
 from kvstore.admin.errors import AdminError, require_file
@@ -56,6 +55,7 @@ from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.system.output import DroppedLines, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
+from kvstore.system.threads import start_in_own_thread
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
 
@@ -342,7 +342,7 @@ def _serving_metrics(port: int) -> Iterator[None]:
             server.server_activate()
         except OSError as error:
             raise AdminError(f"cannot listen on --metrics-port {port}: {error.strerror}") from error
-        in_background(partial(server.serve_forever, poll_interval=0.1))
+        start_in_own_thread(partial(server.serve_forever, poll_interval=0.1))
         try:
             yield
         finally:

@@ -203,7 +203,7 @@ def test_download_that_advances_is_continued_however_often_it_breaks(kv_cluster,
     ],
 )
 def test_signal_ends_a_command_whose_storage_hangs(
-    kv_cluster, archive, proxy, tmp_path, command, method, suffix, signal_number, status
+    kv_cluster, archive, proxy, tmp_path, *, command, method, suffix, signal_number, status
 ):
     is_hanging = Event()
 
@@ -216,7 +216,8 @@ def test_signal_ends_a_command_whose_storage_hangs(
     (scratch := tmp_path / "scratch").mkdir()
     arguments = command.format(url=archive, new=scratch / "new", endpoint=kv_cluster.endpoint(1)).split()
     with started(*arguments, TMPDIR=str(scratch)) as process:
-        assert is_hanging.wait(WAIT_S)
+        while not is_hanging.wait(0.1):
+            assert process.poll() is None, process.stderr.read()
         process.send_signal(signal_number)
         errors = process.communicate(timeout=WAIT_S)[1]
     assert (process.returncode, "Traceback" in errors, list(scratch.iterdir())) == (status, False, []), errors

@@ -20,11 +20,13 @@ class HistoryRetention:
     """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off.
 
     `quiet_seconds` extends `seconds` for as long as the history costs little; `AutoCompactor` has the limits.
+    With `yields_to_quota`, less is retained if a quota is near; see `kvstore.replica.early_compaction`.
     """
 
     seconds: float | None = None
     revisions: int | None = None
     quiet_seconds: float | None = None
+    yields_to_quota: bool = False
 
     def __post_init__(self) -> None:
         assert self.seconds is None or self.revisions is None, "set seconds or revisions, not both"

@@ -32,7 +32,7 @@ _QUIET_QUOTA_SHARE: Final = 0.25
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
-_GC_INTERVAL_S: Final = 0.01
+GC_INTERVAL_S: Final = 0.01
 _GC_ROWS: Final = 128  # rows to garbage-collect per step, plus one for each row written since the previous step
 _GC_EXTRA_ROWS_MAX: Final = 4096
 _VACUUM_PAGES_MAX: Final = 16
@@ -135,22 +135,27 @@ class GarbageCollectionScheduler:
         self._key_change_count = store.key_change_count  # its growth measures the write rate
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
 
-    def run_due(self, now: float) -> bool:
+    def run_due(self, now: float, *, is_urgent: bool = False) -> bool:
         """Run one step if due, and return whether it was the last one.
 
         Steps grow with the write rate, so that collection also finishes on a busy replica.
+
+        Args:
+            is_urgent: Writes are waiting for room, so take the largest step, even if a snapshot is being sent.
         """
         store = self._store
         if store.compacted_revision != self._compacted_revision:
             self._compacted_revision, self._key_change_count = store.compacted_revision, store.key_change_count
             # Delay the first step, which could delete just-applied changes that watchers have yet to read.
-            self.next_deadline = now + _GC_INTERVAL_S
+            self.next_deadline = now + GC_INTERVAL_S
         if now < self.next_deadline:
             return False
         new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
         self._key_change_count = store.key_change_count
-        more = store.collect_garbage(rows_max=_GC_ROWS + new_rows) or store.vacuum(pages_max=_VACUUM_PAGES_MAX)
-        self.next_deadline = now + _GC_INTERVAL_S if more else inf
+        rows_max = _GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else new_rows)
+        has_garbage = store.collect_garbage(rows_max=rows_max, ignore_pause=is_urgent)
+        more = has_garbage or store.vacuum(pages_max=_VACUUM_PAGES_MAX)
+        self.next_deadline = now + GC_INTERVAL_S if more else inf
         return not more
 
 
@@ -256,9 +261,13 @@ class MaintenanceScheduler:
         self._truncation_target = target
         return target
 
-    def run_due(self, now: float) -> None:
-        """Run the due tasks. Never call during a checkpoint, or while a slot is partly applied."""
-        has_collected_all = self._collector.run_due(now)
+    def run_due(self, now: float, *, needs_room: bool = False) -> None:
+        """Run the due tasks. Never call during a checkpoint, or while a slot is partly applied.
+
+        Args:
+            needs_room: Writes are waiting for garbage collection.
+        """
+        has_collected_all = self._collector.run_due(now, is_urgent=needs_room)
         if now >= self._commit_at:
             self._store.commit_to_sqlite()
             self._commit_at, self._uncommitted_bytes = inf, 0

@@ -31,6 +31,7 @@ class Quota:
         self._config = config
         self._store = store
         self._ample_until = -inf
+        self._size_bytes = 0  # as last measured
 
     def limit(self, batch: CommandBatch, *, unapplied: Collection[ProposedBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
@@ -42,19 +43,33 @@ class Quota:
             _reject_without_logging_values(batch, store.key_index)
             batch.quota_room.is_overdrawn = self._is_overdrawn(index_quota)
             return
-        if store.key_index.memory_bytes > index_quota and store.index_size_in_use_bytes() > index_quota:
-            room_bytes = 0
-        elif config.quota_bytes is None or now < self._ample_until:
+        room_bytes = self.room_bytes(unapplied, now)
+        if room_bytes == inf:
             return
-        else:
-            room_bytes = config.quota_bytes - store.size_in_use_bytes()
-            if room_bytes >= _AMPLE_ROOM_BYTES:
-                self._ample_until = now + _MEASURE_INTERVAL_S
-                return
-            room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.batch.entries)
         batch.quota_room.member_id = node_id_of(config.acceptor_id) if config.raises_quota_alarm else 0
-        batch.quota_room.size_bytes = max(0, room_bytes)
+        batch.quota_room.size_bytes = max(0, int(room_bytes))
         batch.quota_room.is_overdrawn = room_bytes <= 0 and self._is_overdrawn(index_quota)
+
+    def room_bytes(self, unapplied: Collection[ProposedBatch], now: float) -> float:
+        """Return what the next batch may add, which is infinite while no quota is near."""
+        config, store = self._config, self._store
+        index_quota = inf if config.index_quota_bytes is None else config.index_quota_bytes
+        if store.key_index.memory_bytes > index_quota and store.index_size_in_use_bytes() > index_quota:
+            return 0
+        if config.quota_bytes is None or now < self._ample_until:
+            return inf
+        self._size_bytes = store.size_in_use_bytes()
+        room_bytes = config.quota_bytes - self._size_bytes
+        if room_bytes >= _AMPLE_ROOM_BYTES:
+            self._ample_until = now + _MEASURE_INTERVAL_S
+            return inf
+        index = store.key_index
+        return room_bytes - sum(added_bytes(entry, index) for each in unapplied for entry in each.batch.entries)
+
+    def used_shares(self) -> tuple[float, float]:
+        """Return the used fractions of the database's quota, as `room_bytes` last measured it, and of the index's."""
+        config, index_bytes = self._config, self._store.index_size_in_use_bytes()
+        return self._size_bytes / (config.quota_bytes or inf), index_bytes / (config.index_quota_bytes or inf)
 
     def _is_overdrawn(self, index_quota: float) -> bool:
         """Return whether the steps of queues, which go on at a quota, have added as much again."""

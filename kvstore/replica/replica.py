@@ -37,6 +37,7 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.early_compaction import EarlyCompactor
 from kvstore.replica.handover import Handover, best_successor
 from kvstore.replica.health import Health
 from kvstore.replica.leases import LeaseManager
@@ -136,10 +137,13 @@ class Replica:
             log_bytes=log_bytes,
             time_ms=lambda: clock.agreed_ms(self.membership.configuration) if clock else None,
         )
+        quota = Quota(config, store)
+        self.early_compactor = EarlyCompactor(quota, store)
         self._proposals = Proposals(
             paxos,
             self.writes,
-            Quota(config, store),
+            quota,
+            self.early_compactor,
             config=config,
             stopwatch=Stopwatch(paxos, store, downtime),
             stamp_time=self._stamp_time,
@@ -456,11 +460,12 @@ class Replica:
             self._applier.on_configuration_persisted()
         elif self.store.applied_end >= configuration_slot:
             maintenance.needs_checkpoint = True
-        if now >= maintenance.due_at:
+        needs_room = now < self._proposals.waiting_until
+        if needs_room or now >= maintenance.due_at:
             first_slot = maintenance.prepare_truncation()
             if first_slot is not None and first_slot > self._paxos.status().first_slot:
                 self._log_queue.truncate(first_slot)
-            maintenance.run_due(now)  # collects garbage and commits
+            maintenance.run_due(now, needs_room=needs_room)  # collects garbage and commits
         # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
         if maintenance.needs_checkpoint and self._log_queue.syncing_since >= now:
             self._checkpointing_since = now

@@ -201,7 +201,7 @@ class ServerConfig:
     auto_compaction: HistoryRetention = setting(
         None,
         RETENTION_HELP
-        + "  [default: {periodic} (4 weeks if small and quiet), or {revision} revisions]".format_map(
+        + "  [default: {periodic} (4 weeks if small and quiet), or {revision} revisions; less near a quota]".format_map(
             _DEFAULT_RETENTION_BY_MODE
         ),
         name="auto_compaction_retention",
@@ -508,13 +508,14 @@ def _check_has_no_peers(data_dir: Path) -> None:
 
 
 def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
-    quiet_s = None if retention else _QUIET_RETENTION_S
+    is_default = not retention
+    quiet_s = _QUIET_RETENTION_S if is_default else None
     retention = retention or _DEFAULT_RETENTION_BY_MODE[mode]
     if mode == "revision":
         if not retention.isdecimal():
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
-        return HistoryRetention(revisions=int(retention) or None)
+        return HistoryRetention(revisions=int(retention) or None, yields_to_quota=is_default)
     if retention.isdecimal():
         return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
     seconds = parse_duration(retention, flag="--auto-compaction-retention")
-    return HistoryRetention(seconds=seconds or None, quiet_seconds=quiet_s)
+    return HistoryRetention(seconds=seconds or None, quiet_seconds=quiet_s, yields_to_quota=is_default)

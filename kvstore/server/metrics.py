@@ -155,6 +155,7 @@ class NodeMetrics(Collector):
         for name, description, value in (
             ("etcd_server_leader_changes_seen", "Elections whose winner this node has seen.", node.leader_changes),
             ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
+            ("kvstore_early_compactions", "Compactions proposed to stay below a quota.", replica.early_compactor.count),
             ("kvstore_log_commits", "Log commits, each synced to disk.", log.commits),
             ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", node.dropped_messages),
         ):
@@ -179,7 +180,7 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
         "--log-retention-slots": config.log_retention_slots,
         "--log-retention-mib": config.log_retention_mib,
         "--auto-compaction-mode": config.auto_compaction_mode,
-        "--auto-compaction-retention": "default" if history.quiet_seconds else retention,
+        "--auto-compaction-retention": "default" if history.yields_to_quota else retention,
         "--quota-backend-bytes": config.quota_bytes or 0,
         "--quota-index-bytes": config.index_quota_bytes or 0,
         "--disk-free-min-mib": config.disk_free_min_bytes >> 20,

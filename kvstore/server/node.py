@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
-from typing import assert_never
+from typing import Final, assert_never
 
 from kvproto.etcd.rpc_pb2 import NOSPACE
 from kvproto.log_pb2 import LogReadResponse
@@ -68,6 +68,8 @@ from kvstore.system.failpoints import failpoint, with_failpoints
 from kvstore.system.platform import monotonic_clock
 
 logger = logging.getLogger(__name__)
+
+_LOG_INTERVAL_S: Final = 60.0
 
 _APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
@@ -155,6 +157,8 @@ class Node(ClientRequests):
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
         self._has_nospace_alarm = False
+        self._logged_early_compactions = 0
+        self._log_early_compaction_at = 0.0
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
         self._corrupt_alarm_decided = asyncio.Event()
@@ -281,6 +285,19 @@ class Node(ClientRequests):
         else:
             sizes = {"database_bytes": self.store.size_bytes(), "index_bytes": self.store.key_index.memory_bytes}
             logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
+
+    def _report_early_compactions(self) -> None:
+        """Log them at most once a minute. A small quota under load causes several a second."""
+        compactor, store = self.replica.early_compactor, self.store
+        count = compactor.count - self._logged_early_compactions
+        if (now := monotonic_clock()) < self._log_early_compaction_at:
+            return
+        self._logged_early_compactions, self._log_early_compaction_at = compactor.count, now + _LOG_INTERVAL_S
+        fields = {"revision": compactor.revision, "compactions": count, "index_bytes": store.key_index.memory_bytes}
+        logger.warning(
+            "compacted history early to stay below a quota; raise the quota to keep more",
+            extra=fields | {"database_bytes": store.size_bytes()},
+        )
 
     # Leadership
 
@@ -455,6 +472,8 @@ class Node(ClientRequests):
     def _report_changes(self) -> None:
         if self.replica.health.status is not self.health:
             self._report_health()
+        if self.replica.early_compactor.count != self._logged_early_compactions:
+            self._report_early_compactions()
         if self._awaits_promotion and not self.status().is_learner:
             self._awaits_promotion = False
             logger.info("promoted to voter")

@@ -61,6 +61,7 @@ class WorldConfig:
         wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. Empty for no stamped times.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         compaction_retention_s: MVCC compaction retention; None keeps all history.
+        quota_bytes: A quota for the state database, to which history gives way; None for no quota.
     """
 
     nodes: int = 3
@@ -86,6 +87,7 @@ class WorldConfig:
     log_slots_max: int = 1_000_000
     session_ttl_s: float = 600.0
     compaction_retention_s: float | None = None
+    quota_bytes: int | None = None
     limits: StateLimits = field(default_factory=StateLimits)
 
     @property
@@ -324,7 +326,7 @@ class World:
             rng=self.rng(f"watcher {name}"),
             latency_s=self.config.latency_s,
             reconnect_interval_max_s=2 * self.config.election_timeout_s,
-            is_history_compacted=self.config.compaction_retention_s is not None,
+            is_history_compacted=self.config.compaction_retention_s is not None or bool(self.config.quota_bytes),
         )
         self.watchers.append(watcher)
         return watcher
@@ -459,7 +461,8 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
             apply_work_max=config.apply_work_max,
             backlog_bytes_max=config.backlog_bytes_max,
             log_slots_max=config.log_slots_max,
-            history=HistoryRetention(seconds=config.compaction_retention_s),
+            history=HistoryRetention(seconds=config.compaction_retention_s, yields_to_quota=bool(config.quota_bytes)),
+            quota_bytes=config.quota_bytes,
         ),
         limits=config.limits,
         thrifty_leader=config.thrifty_leader,

@@ -70,6 +70,14 @@ class AlarmTable(Alarms):
         """Whether the current batch found the store at twice a quota, or disks are nearly full."""
         return self._is_quota_overdrawn or bool(self.active and self.members_out_of_disk)
 
+    @property
+    def blocks_all_writes(self) -> bool:
+        """Whether the voters without a CORRUPT alarm are no longer a majority."""
+        if not self.active or all(alarm != CORRUPT for _, alarm in self.active):
+            return False
+        voters = self._members.voters()
+        return 2 * sum((voter, CORRUPT) in self.active for voter in voters) >= len(voters)
+
     def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
         """Execute `DiskAlarm`."""
         self._deactivate([(id_, _DISK_NOSPACE) for id_ in self.members_out_of_disk if id_ not in member_ids])
@@ -103,10 +111,8 @@ class AlarmTable(Alarms):
             return
         command = entry.WhichOneof("command")
         kinds = [alarm for _, alarm in self.active]
-        if CORRUPT in kinds and command in _BLOCKED_BY_CORRUPT:
-            voters = self._members.voters()
-            if 2 * sum((voter, CORRUPT) in self.active for voter in voters) >= len(voters):
-                raise CorruptCluster
+        if command in _BLOCKED_BY_CORRUPT and self.blocks_all_writes:
+            raise CorruptCluster
         size_bytes = added_bytes(entry, self._index, exempts_finish=not self.is_overdrawn)
         if not size_bytes:
             return

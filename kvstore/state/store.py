@@ -212,6 +212,11 @@ class Store:
         return self._keyspace.compacted_revision
 
     @property
+    def is_blocked_by_corruption(self) -> bool:
+        """Whether CORRUPT alarms block all writes, including compactions."""
+        return self._alarms.blocks_all_writes
+
+    @property
     def state_hash(self) -> bytes:
         """The digest of the changes in the slots below `applied_end`."""
         return self._hash.digest
@@ -505,15 +510,16 @@ class Store:
 
     # Disk space
 
-    def collect_garbage(self, *, rows_max: int) -> bool:
+    def collect_garbage(self, *, rows_max: int, ignore_pause: bool = False) -> bool:
         """Examine up to `rows_max` rows and delete those that compaction made unreadable.
 
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
-        is_busy = self.is_slot_partly_applied or self.is_checkpointing
-        if is_busy or not self._gc.has_garbage or self._is_garbage_collection_paused:
+        if self.is_slot_partly_applied or self.is_checkpointing or not self._gc.has_garbage:
             return self._gc.has_garbage
+        if self._is_garbage_collection_paused and not ignore_pause:
+            return True
         assert not self._is_applying, "garbage collection before end_applying"
         self.history_version += 1
         with self._transaction():
@@ -523,6 +529,21 @@ class Store:
             else:
                 delete_meta_value(self._connection, _GC_RESUME_ROW)
         return self._gc.has_garbage
+
+    @property
+    def has_garbage(self) -> bool:
+        """Whether compacted rows remain to be deleted."""
+        return self._gc.has_garbage
+
+    @property
+    def is_garbage_pinned(self) -> bool:
+        """Whether a pinned revision keeps all of those rows from being deleted."""
+        return self._gc.is_blocked
+
+    @property
+    def is_being_copied(self) -> bool:
+        """Whether the sender of a snapshot has asked for a pause of garbage collection."""
+        return bool(self._gc.paused_by)
 
     @property
     def is_garbage_collection_blocked(self) -> bool:

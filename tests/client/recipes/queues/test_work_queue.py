@@ -336,7 +336,7 @@ async def test_backlog_that_reached_the_quota_drains(virtual_cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20, auto_compaction_retention="1h")
 @pytest.mark.parametrize("has_alarm", [False, True])
 async def test_job_that_goes_round_in_circles_stops_at_twice_the_quota(virtual_cluster, has_alarm) -> None:
     queue = virtual_cluster.client().queue("q" * 1000)
@@ -351,7 +351,7 @@ async def test_job_that_goes_round_in_circles_stops_at_twice_the_quota(virtual_c
 
 
 @pytest.mark.slow
-@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=QUOTA_BYTES)
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=QUOTA_BYTES, auto_compaction_retention="1h")
 @pytest.mark.parametrize("name", ["q", "q" * 300], ids=["short name", "long name"])
 async def test_backlog_drains_within_five_times_the_quota(virtual_cluster, name) -> None:
     queue, jobs = virtual_cluster.client().queue(name), 0

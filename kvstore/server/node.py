@@ -286,11 +286,11 @@ class Node(ClientRequests):
             sizes = {"database_bytes": self.store.size_bytes(), "index_bytes": self.store.key_index.memory_bytes}
             logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
 
-    def _report_early_compactions(self) -> None:
+    def _report_early_compactions(self, now: float) -> None:
         """Log them at most once a minute. A small quota under load causes several a second."""
         compactor, store = self.replica.early_compactor, self.store
         count = compactor.count - self._logged_early_compactions
-        if (now := monotonic_clock()) < self._log_early_compaction_at:
+        if not count or now < self._log_early_compaction_at:
             return
         self._logged_early_compactions, self._log_early_compaction_at = compactor.count, now + _LOG_INTERVAL_S
         fields = {"revision": compactor.revision, "compactions": count, "index_bytes": store.key_index.memory_bytes}
@@ -467,13 +467,12 @@ class Node(ClientRequests):
                 self._send(())  # only the messages that were delayed
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
-            self._report_changes()
+            self._report_changes(now)
 
-    def _report_changes(self) -> None:
+    def _report_changes(self, now: float) -> None:
         if self.replica.health.status is not self.health:
             self._report_health()
-        if self.replica.early_compactor.count != self._logged_early_compactions:
-            self._report_early_compactions()
+        self._report_early_compactions(now)
         if self._awaits_promotion and not self.status().is_learner:
             self._awaits_promotion = False
             logger.info("promoted to voter")

@@ -72,6 +72,7 @@ def send(
     *,
     timeout_s: float = 1000.0,
     serializable: bool = False,
+    prev_kv: bool = True,
 ) -> PendingRequest:
     """Send one request to one node without retrying it or waiting for the reply."""
     request = PendingRequest()
@@ -79,7 +80,8 @@ def send(
 
     def script() -> Script:
         # The request and its reply are recorded for the checkers.
-        reply = yield from client.send_and_record(Attempt(node_id, action, timeout_s, serializable=serializable))
+        attempt = Attempt(node_id, action, timeout_s, serializable=serializable, prev_kv=prev_kv)
+        reply = yield from client.send_and_record(attempt)
         assert reply is not None
         request.replies.append(reply)
 

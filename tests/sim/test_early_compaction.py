@@ -27,7 +27,9 @@ def test_bursts_are_not_rejected_while_leaders_crash() -> None:
     for burst in range(2):
         leader = wait_for_election(world)
         follower = any_follower(world)
-        requests = [send(world, follower, Put(b"hot", b"%d %0100000d" % (burst, number))) for number in range(50)]
+        puts = [Put(b"hot", b"%d %0100000d" % (burst, number)) for number in range(50)]
+        # Previous values would be kept for retries, and no compaction frees those.
+        requests = [send(world, follower, put, prev_kv=False) for put in puts]
         compactor = world.machines[leader].replica.early_compactor
         wait(world, lambda: compactor.is_waiting or all(request.replies for request in requests))  # noqa: B023
         world.crash(leader)

@@ -35,7 +35,7 @@ def measure(directory: Path) -> Usage:
     [
         ("quota_backend_bytes", 8 << 20, 100_000),
         ("quota_index_bytes", 50_000, 0),
-        pytest.param("quota_backend_bytes", 256 << 20, 100_000, marks=SOAK),
+        pytest.param("quota_backend_bytes", 32 << 20, 100_000, marks=SOAK),
         pytest.param("quota_backend_bytes", 32 << 20, 2_000, marks=SOAK),
         pytest.param("quota_index_bytes", 8 << 20, 0, marks=SOAK),
     ],

@@ -22,6 +22,7 @@ _MACOS_PERSIST_TIMEOUT: Final = 0x40
 _MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
 _MACOS_OPEN_MAX: Final = 10_240
 _MACOS_PEERCRED: Final = (0, 1, 76)  # SOL_LOCAL, LOCAL_PEERCRED and the size of `struct xucred`
+_TCP_NOTSENT_LOWAT: Final = 0x201 if sys.platform == "darwin" else 25  # conda-forge's Python has no name for it
 
 # The clock that keeps counting while the machine is suspended is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -123,7 +124,7 @@ def raise_open_file_limit() -> int:
 def limit_unsent_bytes(sock: socket.socket, size_bytes: int) -> None:
     """Keep the kernel from queueing megabytes for a slow link. This does not limit the data in flight."""
     with suppress(OSError):  # a Unix socket, or a connection that has already been reset
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size_bytes)
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
 
 def set_tcp_timeout(sock: socket.socket, timeout_s: int) -> None:

@@ -19,6 +19,7 @@ import os
 import socket
 import ssl
 import struct
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -57,6 +58,7 @@ PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls th
 DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also limits connecting
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe's timeout allows for uploading earlier data at this rate
 
+_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform)  # conda-forge's Python has no name for it
 _FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
 _FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
 _TYPE_OFFSET: Final = 3  # within the frame header
@@ -352,8 +354,9 @@ class Connection(asyncio.BufferedProtocol):
     async def _connect(self, sock: socket.socket) -> None:
         try:
             sock.setblocking(False)
-            with suppress(OSError, AttributeError):  # a Unix socket, or Windows
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UPLOAD_PIECE_BYTES)
+            if _TCP_NOTSENT_LOWAT is not None:
+                with suppress(OSError):  # a Unix socket
+                    sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UPLOAD_PIECE_BYTES)
             await self.loop.sock_connect(sock, self.address)
             if self._check is not None:
                 self._check(sock)

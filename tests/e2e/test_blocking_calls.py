@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from itertools import dropwhile, takewhile
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -22,8 +23,8 @@ from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("strace")]
 
-# The loop still waits for the disk in these calls, on the files of the data directory that match.
-SYNCS_ON_THE_LOOP = {"fsync": r".*", "fdatasync": r".*"}
+# The loop syncs only to join a cluster, to install a snapshot and to stop. `syncs_before_the_kill` checks that.
+SYNC_CALLS = "fsync fdatasync"
 
 # These involve nothing but the process itself and the kernel's memory.
 LOCAL_CALLS = """
@@ -62,7 +63,7 @@ def calls_that_could_wait(trace: list[str], data_dir: Path) -> Iterator[str]:
             non_blocking.update(CHANNEL.findall(line))
         is_serving = name == "listen" or (is_serving and name != "execve")
         if target.startswith((str(data_dir), str(data_dir.with_name("partitions")))):  # only test clusters have that
-            is_allowed = name in FILE_CALLS.split() or re.fullmatch(SYNCS_ON_THE_LOOP.get(name, "$^"), target)
+            is_allowed = name in FILE_CALLS.split() or name in SYNC_CALLS.split()
         elif target.startswith("/"):
             is_allowed = name in FILE_CALLS.split() and (
                 target.startswith(PROGRAM_FILES) or data_dir.is_relative_to(target)
@@ -71,6 +72,13 @@ def calls_that_could_wait(trace: list[str], data_dir: Path) -> Iterator[str]:
             is_allowed = bool(target) and (name in DESCRIPTOR_CALLS.split() or target in non_blocking)
         if is_serving and not is_allowed and name not in LOCAL_CALLS.split():
             yield line
+
+
+def syncs_before_the_kill(trace: list[str]) -> list[str]:
+    """Return the syncs of the first process, from when it listens."""
+    serving = dropwhile(lambda line: not line.startswith("listen("), trace)
+    lines = takewhile(lambda line: "killed by SIGKILL" not in line, serving)
+    return [line for line in lines if line.partition("(")[0] in SYNC_CALLS.split()]
 
 
 def traced(trace: Path, *command: str) -> tuple[str, ...]:
@@ -118,7 +126,7 @@ def use_every_service(client: Client, directory: Path) -> None:
 
 
 def test_event_loop_waits_for_nothing_outside_the_process(tmp_path: Path) -> None:
-    """Node 1 uses TLS, authentication and host names. It founds a cluster, leads, crashes, and exchanges snapshots."""
+    """Node 1 uses TLS, authentication and host names. It founds a cluster, leads, follows, crashes and catches up."""
     trace, audit = tmp_path / "trace", tmp_path / "audit.log"
     flags = (*SHORT_LOG_RETENTION, f"--audit-log={audit}", "--log-level=debug")
     # Only the node whose arguments name the directory 1 is traced.
@@ -133,6 +141,9 @@ def test_event_loop_waits_for_nothing_outside_the_process(tmp_path: Path) -> Non
             cluster.wait_settled(added := cluster.add())
             client.cluster.update_member(added, cluster.peer_address(added).replace("127.0.0.1", "localhost"))
             cluster.kill(added)
+            client.maintenance.move_leader(2)
+            for number in range(100):  # enough for checkpoints of both databases
+                client.put(f"key{number % 30}", bytes(100_000))
         options = cluster.client_options
         context = ssl.create_default_context(cafile=options["ca_cert"])
         context.load_cert_chain(options["cert"], options["key"])
@@ -163,3 +174,4 @@ def test_event_loop_waits_for_nothing_outside_the_process(tmp_path: Path) -> Non
     assert any("acceptor.db" in line for line in lines)
     found = Counter(re.sub(r"\d+", "N", line)[:160] for line in calls_that_could_wait(lines, cluster.node_dir(1)))
     assert not found, "\n".join(f"{count} times: {line}" for line, count in found.items())
+    assert len(syncs := syncs_before_the_kill(lines)) <= 1, syncs  # the one records the cluster's id

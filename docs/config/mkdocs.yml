@@ -49,32 +49,27 @@ nav:
   - Getting started: getting-started.md
   - Guides:
       - Build an application:
-          - guides/embedding.md
           - guides/keys.md
+          - guides/client.md
           - guides/watches.md
-          - guides/undo.md
           - guides/locks.md
+          - guides/embedding.md
           - guides/queues.md
           - guides/celery.md
-          - guides/recipes.md
-          - guides/process-models.md
+          - guides/undo.md
           - guides/testing-applications.md
           - guides/etcd-tools.md
           - guides/paxos-library.md
       - Deploy:
           - guides/kubernetes.md
           - guides/systemd.md
-          - guides/three-sites.md
           - guides/docker.md
           - guides/migrate-from-etcd.md
-      - Secure:
           - guides/security.md
           - guides/access-control.md
-      - Monitor:
+      - Operate:
           - guides/monitoring.md
           - guides/console.md
-          - guides/runbook.md
-      - Maintain:
           - guides/backup.md
           - guides/point-in-time.md
           - guides/membership.md
@@ -82,7 +77,7 @@ nav:
           - guides/maintenance.md
       - Recover:
           - guides/troubleshooting.md
-          - guides/replace-node.md
+          - guides/runbook.md
           - guides/quorum-loss.md
   - Reference:
       - Python API:

@@ -28,7 +28,8 @@ _TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
 GUIDES = [
     page
     for page in PAGES
-    if page.path.parent.name == "guides" and any(language in {"console", "python"} for language, _ in page.blocks)
+    if page.path.parent == ROOT / "docs/guides"
+    and any(language in {"console", "python"} for language, _ in page.blocks)
 ]
 
 

@@ -59,6 +59,19 @@ def test_links_and_paths_exist(page):
         assert name in re.findall(r"\w+", (ROOT / path).read_text(encoding="utf-8")), path
 
 
+def test_index_links_to_every_page():
+    index = Page(ROOT / "docs/index.md")
+    linked = {(index.path.parent / link.partition("#")[0]).resolve() for link in index.links}
+    assert set(ROOT.glob("docs/**/*.md")) - linked == {index.path}
+
+
+# The generated tables of performance.md name the commits that were measured.
+@pytest.mark.parametrize("page", [page for page in PAGES if page.path.name != "performance.md"], ids=str)
+def test_no_page_names_a_commit(page):
+    # The lookaheads spare numbers, and words such as "defaced".
+    assert not re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,40}\b", page.path.read_text(encoding="utf-8"))
+
+
 @each_page
 def test_commands_parse(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -125,6 +125,7 @@ class Archiver(Collector):
         self._drill_interval_ms = drill_interval_s * 1000
         self._jobs = {"base": self._take_base, "prune": self._prune, "drill": self._drill}
         self._manifest = Manifest()
+        self._claimed_at_renewal = 0
         self._manifest_lock = Lock()
         self._is_stopping = False
         self._tip: _Tip | None = None
@@ -226,7 +227,8 @@ class Archiver(Collector):
                 if name.startswith(MANIFEST) or name[:16].isdigit():
                     self._location.delete(name)
         owner = f"{socket.gethostname()}/{secrets.token_hex(4)}"
-        self._manifest = self._manifest._replace(cluster_id=cluster_id, owner=owner)
+        self._claimed_at_renewal = self._manifest.renewals + 1
+        self._manifest = self._manifest._replace(cluster_id=cluster_id, owner=owner, renewals=self._claimed_at_renewal)
         self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
 
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
@@ -266,7 +268,9 @@ class Archiver(Collector):
                 self._reconcile_at = -inf
             if stored is not None:
                 self._check_cluster(stored.cluster_id, last.cluster_id)
-                if stored.owner not in ("", last.owner):
+                # A request that timed out can still take effect, even after its sender has been replaced.
+                is_late_write = stored.renewals < self._claimed_at_renewal
+                if stored.owner not in ("", last.owner) and not is_late_write:
                     raise self._in_use(stored)
             self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
 

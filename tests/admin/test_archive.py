@@ -143,6 +143,16 @@ def test_gap(rig, directory):
         rig.restore()
 
 
+def test_late_write_of_a_replaced_archiver_does_not_stop_its_successor(rig):
+    rig.start()
+    rig.put("a")
+    late_manifest = rig.storage.read(MANIFEST)
+    rig.start()
+    rig.storage.write(MANIFEST, late_manifest)
+    rig.put("b")
+    assert rig.restore()[1] == {"k": "b"}
+
+
 @pytest.mark.kv_cluster(nodes=1, log_retention_mib=1)
 def test_no_gap_while_waiting_to_take_over_from_a_killed_archiver(rig):
     class BusyCluster(Event):
@@ -372,6 +382,7 @@ def test_base_is_not_blamed_for_a_full_temporary_directory(rig, directory, tmp_p
 def test_window_is_kept_and_no_more_than_two_bases_beyond_it(rig):
     rig.start(keep_s=12 * 3600)
     revisions = [rig.put(str(number), hours=3.01) for number in range(14)]
+    rig.step()  # the last base counts only once a segment has reached it
     assert len(rig.files("base")) == 4
     assert rig.restore(revisions[-5])[1] == {"k": "9"}
     assert 12 < (rig.metric(RESTORABLE) - rig.metric("oldest_timestamp_seconds")) / 3600 < 24

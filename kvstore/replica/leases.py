@@ -217,7 +217,7 @@ class LeaseManager:
         if now >= self._next_expiry_at():
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
             expire = self._store.leases.due(clock_ms, count_max=_EXPIRIES_MAX)
-        if renew or expire or now >= self._next_tick_at():
+        if renew or expire or now >= min(self._next_tick_at(), self._next_expiry_at()):
             entries = [Entry(update_leases=UpdateLeases(renew=renew, expire=expire))] if renew or expire else []
             self._in_flight = self._proposals.propose_entries(entries, now), received
 

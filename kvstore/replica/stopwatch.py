@@ -12,7 +12,9 @@ from kvstore.paxos.types import Payload
 from kvstore.state.store import Store
 
 _LATE_MAX_MS: Final = 600
-"""A batch advances the clock by at most a tick and this. A longer gap is a stall or an outage, when nobody could renew.
+"""Until another slot is decided, batches advance the clock by at most a tick and this, all together.
+
+A longer gap is a stall or an outage, when nobody could renew.
 
 A holder that renews after a third of the shortest TTL has 1.5 s left at worst, so no single gap costs it the lease.
 """
@@ -40,24 +42,27 @@ class Stopwatch:
         self._store = store
         self.downtime = downtime
         self.started_ms = -inf
-        self._decided_end = (
-            downtime.batches_end if downtime else 0
-        )  # the slots below were proposed before the last restart
+        # The slots below this were proposed before the last restart.
+        self._decided_end = downtime.batches_end if downtime else 0
+        self._stamped_ms = 0  # since a slot was last decided
 
     def elapsed_ms(self, now: float) -> int:
         """Return how far a batch that is proposed now would advance the lease clock."""
         if self.started_ms == -inf:
             return self.downtime.elapsed_ms() if self.downtime else 0
-        return int(min(max(0, int(now * 1000) - self.started_ms), self._store.leases.tick_ms + _LATE_MAX_MS))
+        elapsed_max_ms = self._store.leases.tick_ms + _LATE_MAX_MS - self._stamped_ms
+        return int(max(0, min(int(now * 1000) - self.started_ms, elapsed_max_ms)))
 
     def stamp(self, origin: Origin, now: float) -> None:
         """Record the elapsed time in a batch that is about to be proposed, and restart."""
         origin.elapsed_ms, origin.decided_end = self.elapsed_ms(now), self._decided_end
+        self._stamped_ms += origin.elapsed_ms
         self._restart(now)
 
     def on_decided(self, decided: Iterable[DecidedValue], now: float) -> None:
         """Restart if another node proposed a batch among these slots."""
         for item in decided:
+            self._stamped_ms = 0
             if self.downtime and item.slot < self.downtime.batches_end:
                 continue  # replayed from this node's own log
             if item.proposal_id is not None or not isinstance(item.value, Payload):

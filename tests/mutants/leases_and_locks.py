@@ -57,6 +57,11 @@ MUTANTS: Final = (
         test=f"{_TESTS}::test_renewal_that_arrives_during_a_stall_of_the_leader_counts[1]",
     ),
     Mutant(
+        "counts a stall towards leases once for each batch in flight",
+        Edit(Stopwatch.stamp, "self._stamped_ms += origin.elapsed_ms", "pass"),
+        test="tests/sim/test_slow_disks.py::test_writes_during_a_stall_of_all_disks_cost_no_lease[1.0]",
+    ),
+    Mutant(
         "does not advance the lease clock on an idle cluster",
         Edit(LeaseManager._next_tick_at, "self._store.leases.count", "False"),
         test=f"{_TESTS}::test_lease_and_keys_expire_after_ttl",

@@ -1,7 +1,7 @@
 """A slow or stalled disk delays only the votes of its node, and nothing speaks of a record before it is synced."""
 
 import pytest
-from kvproto.etcd.rpc_pb2 import PutResponse
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, PutResponse
 
 from kvstore.paxos.messages import Accept
 from kvstore.replica.membership.member_state import Impairment
@@ -11,6 +11,7 @@ from kvstore.sim.events import LogReset, MessageSent
 from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     any_follower,
+    call,
     collect_events,
     read,
     send,
@@ -23,6 +24,7 @@ from tests.sim.helpers import (
 
 STALL_S = 9.0
 FAULT_ID = 1
+LEASE_ID = 7
 
 
 def stall(world: World, *nodes: int, seconds: float = STALL_S) -> None:
@@ -85,6 +87,21 @@ def test_stall_of_all_disks_causes_no_election(seed: int) -> None:
     assert world.run_until(lambda: bool(request.replies), within_s=1.1)
     world.run_for(15.0)
     assert highest_round(world) == before
+
+
+@pytest.mark.parametrize("write_interval_s", [0.1, 0.5, 1.0, 2.0])
+def test_writes_during_a_stall_of_all_disks_cost_no_lease(write_interval_s: float) -> None:
+    """Each write that is proposed carries some time, but no renewal can be decided meanwhile."""
+    world, leader = settled_world()
+    call(world, leader, LeaseGrantRequest(ID=LEASE_ID, TTL=2))
+    stall(world, *world.machine_ids)
+    for _ in range(round(STALL_S / write_interval_s)):
+        send(world, leader, Put(b"k", b"during"), timeout_s=2 * STALL_S)
+        world.run_for(write_interval_s)
+    write(world, leader, b"k", b"after")
+    world.run_for(0.1)
+    assert LEASE_ID in world.machines[leader].store.leases
+    assert world.run_until(lambda: LEASE_ID not in world.machines[leader].store.leases, within_s=2.3)
 
 
 def test_stall_of_a_majority_causes_no_election() -> None:

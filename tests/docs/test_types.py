@@ -41,7 +41,7 @@ def programs(tmp_path) -> list[Path]:
     """Write one program per page, and the application that asserts types."""
     for page in PAGES:
         blocks = [code for language, code in page.blocks if language == "python"]
-        if blocks and page.path.parent.name != "internals":
+        if blocks and page.path.parent.name != "internals" and page.path.stem != "celery":  # Celery has no types
             (tmp_path / f"page_{page.path.stem.replace('-', '_')}.py").write_text("\n".join(blocks))
     (tmp_path / "application.py").write_text(Path(__file__).with_name("typed_application.py").read_text())
     assert (tmp_path / "page_queues.py").exists()

@@ -23,7 +23,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps leading with a slow disk",
-        Edit(Handover._hand_over_if_due, "elif is_impaired:", "elif False:"),
+        Edit(Handover._hand_over_if_due, "preferred = fit if self.has_healthy_quorum else []", "preferred = []"),
         test=f"{_SCENARIOS}::test_leader_with_a_slow_disk_hands_over",
     ),
     Mutant(

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import geometric_mean, median
 from typing import Any, Final
 
 import psutil
@@ -33,22 +33,15 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Puts from 12 connections": ("puts-12", 0),
     "Puts from 384 connections": ("puts-384", 0),
     "Gets from 1 connection": ("gets-1", 0),
-    "Gets from 12 connections": ("gets-12", 0),
     "Gets from 384 connections": ("gets-384", 0),
-    "Puts, 256 in flight on four connections": ("put", 0),
-    "Lists of 10,000 keys": ("list", 0),
-    "Compare-and-put transactions": ("txn", 0),
-    "Keys loaded in bulk": ("bulk-load", 0),
+    "Transactions from 1 connection": ("txns-1", 0),
+    "Transactions from 384 connections": ("txns-384", 0),
     "Keys deleted as one range": ("range-delete", 0),
-    "Round trips of a put through a follower, between distant nodes": ("follower-40ms", 0),
-    "Kubernetes creating 2,000 objects": ("apiserver", 0),
-    "Kubernetes deleting them": ("apiserver", 2),
+    "Kubernetes deleting 2,000 objects": ("apiserver", 2),
     "Write outage after the leader is killed": ("killed-leader", 0),
-    "Write outage after its host vanishes": ("vanished-host", 0),
-    "p99 of puts while another caller floods the leader with puts": ("flood-puts", 0),
     "Memory per node with a million keys": ("footprint", 0),
-    "Replacing a node with a million keys": ("replacement", 0),
 }
+_BENCHMARKS: Final = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
 _PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine
 _BETTER_COLOR: Final = "#1b6ca8"
 _WORSE_COLOR: Final = "#d9730d"
@@ -108,23 +101,51 @@ def update_docs() -> None:
 def render_page(page: str, results: Mapping[str, Json]) -> str:
     """Return `page` with the text between each suite's markers replaced by the suite's table."""
     for suite in SUITES:
-        page = _replace_generated(page, suite.name, format_table(suite, results))
+        page = _replace_generated(page, suite.name, format_table(suite, results, is_detailed=False))
     return page
 
 
 def render_readme(readme: str, results: Mapping[str, Json]) -> str:
-    """Return `readme` with its comparison replaced. Higher rates are better, and lower values of all else."""
-    benchmarks = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
-    lines = ["| | kvstore | etcd 3.5 |", "| --- | --- | --- |"]
+    """Return `readme` with its comparison replaced."""
+    lines = ["| | kvstore | etcd 3.5 | kvstore between zones | etcd between zones |", "| --- " * 5 + "|"]
     for label, (name, index) in _SUMMARY.items():
-        if name in results:
-            row = list(benchmarks[name].summarize(results[name]["data"]))[index]
-            cells = [re.split(r":| \(", side)[0] for side in row.value.split(" vs ")]
-            numbers = [float(re.sub(r"[^\d.]", "", cell)) for cell in cells]
-            best = max(numbers) if cells[0].endswith("/s") else min(numbers)
-            cells = [f"**{cell}**" if number == best else cell for cell, number in zip(cells, numbers, strict=True)]
-            lines.append(f"| {label} | {' | '.join(cells)} |")
-    return _replace_generated(readme, "summary", "\n".join(lines))
+        cells = [cell for each in (name, f"zones-{name}") for cell in _format_both_stores(each, index, results)]
+        lines.append(f"| {label} | {' | '.join(cells)} |")
+    return _replace_generated(readme, "summary", "\n".join([*lines, "", _describe_cost_of_delays(results)]))
+
+
+def _format_both_stores(name: str, index: int, results: Mapping[str, Json]) -> list[str]:
+    """Return the figures of kvstore and etcd in one row. The better is bold: the higher rate, or else the lower."""
+    if name not in results:
+        return ["", ""]
+    row = list(_BENCHMARKS[name].summarize(results[name]["data"]))[index]
+    cells = [re.split(r":| \(", side)[0] for side in row.value.split(" vs ")]
+    numbers = [float(re.sub(r"[^\d.]", "", cell)) for cell in cells]
+    best = max(numbers) if cells[0].endswith("/s") else min(numbers)
+    return [f"**{cell}**" if number == best else cell for cell, number in zip(cells, numbers, strict=True)]
+
+
+def _describe_cost_of_delays(results: Mapping[str, Json]) -> str:
+    """Say how much of its rate on loopback each store loses, as a geometric mean over the sweep."""
+    names = [name for name in connections.SUITE.benchmarks if {name, f"zones-{name}", f"control-{name}"} <= {*results}]
+    if not names:
+        return "The cost of the delays was not measured."
+
+    def loss(sweep: str, store: str) -> str:
+        shares = (
+            _median_rate(results[f"{sweep}-{name}"], store) / _median_rate(results[name], store) for name in names
+        )
+        return f"{1 - geometric_mean(shares):.0%}"
+
+    return (
+        f"On average, the delays cost kvstore {loss('zones', 'kvstore')} of its rate and etcd {loss('zones', 'etcd')}. "
+        f"With both at zero, the proxy and `strace` alone cost {loss('control', 'kvstore')} and "
+        f"{loss('control', 'etcd')}."
+    )
+
+
+def _median_rate(result: Json, store: str) -> float:
+    return float(median(each["per_second"] for each in result["data"][store]))
 
 
 def _replace_generated(page: str, name: str, text: str) -> str:
@@ -134,23 +155,28 @@ def _replace_generated(page: str, name: str, text: str) -> str:
     return f"{page.partition(begin)[0]}{begin}\n\n{text}\n\n{end}{page.partition(end)[2]}"
 
 
-def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
-    """Return a Markdown table of those benchmarks in `suite` that have results."""
+def format_table(suite: Suite, results: Mapping[str, Json], *, is_detailed: bool = True) -> str:
+    """Return a Markdown table of those benchmarks in `suite` that have results.
+
+    Args:
+        is_detailed: Add what only developers need: the CPU time, and the comparison with a baseline.
+    """
     header = ["Name", "Measurement", "Result", "Target", "CPU per operation", "Against the baseline"]
     table, runs = [header, ["---"] * len(header)], set()
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
-            runs.add(f"on {result['measured_at'][:10]} at `{result['commit']}`")
+            runs.add(f"on {result['measured_at'][:10]}")
             if "etcd" in benchmark.requires:
                 runs.add(f"with etcd {result['versions']['etcd']}")
             against_baseline = []
-            if "baseline" in result:
+            if is_detailed and "baseline" in result:
                 runs.add(f"with the baseline `{result['baseline']}`")
                 against_baseline = _format_baseline(benchmark, result)
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 target = row.target + ("" if row.meets_target else ", **missed**")
                 ratio = against_baseline[index] if against_baseline else ""
-                table.append(["" if index else name, row.label, row.value, target, row.cpu, ratio])
+                cpu = row.cpu if is_detailed else ""
+                table.append(["" if index else name, row.label, row.value, target, cpu, ratio])
     if not runs:
         return "Not measured."
     columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # keep those with data rows
@@ -223,8 +249,7 @@ def _draw_connections(panels: Any, results: Mapping[str, Json]) -> None:
     for axes, (name, (label, *_)) in zip(panels, connections.WORKLOADS.items(), strict=True):
         counts = [count for count in connections.COUNTS if f"{name}-{count}" in results]
         for store, color, marker in (("kvstore", _BETTER_COLOR, "o"), ("etcd", _WORSE_COLOR, "s")):
-            rounds = (results[f"{name}-{count}"]["data"][store] for count in counts)
-            rates = [median(result["per_second"] for result in each) for each in rounds]
+            rates = [_median_rate(results[f"{name}-{count}"], store) for count in counts]
             axes.plot(counts, rates, marker=marker, color=color, label=store)
         axes.set(title=label, xlabel="Connections", xscale="log")
         axes.set_xticks(connections.COUNTS, map(str, connections.COUNTS))

@@ -142,3 +142,16 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
     charts = draw()
     assert set(charts) == {"workloads.svg", "connections.svg", "keys.svg"}
     assert draw() == charts
+
+
+def test_readme_says_what_the_delays_cost_each_store() -> None:
+    def result(ours: float, theirs: float) -> dict[str, object]:
+        return {"data": {"kvstore": [{"per_second": ours}], "etcd": [{"per_second": theirs}]}}
+
+    results = {"puts-1": result(100, 200), "control-puts-1": result(90, 160), "zones-puts-1": result(60, 50)}
+
+    readme = report.render_readme(report.README.read_text(encoding="utf-8"), results)
+
+    assert "| Puts from 1 connection | 100/s | **200/s** | **60.0/s** | 50.0/s |" in readme
+    assert "cost kvstore 40% of its rate and etcd 75%" in readme
+    assert "alone cost 10% and 20%" in readme

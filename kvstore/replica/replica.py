@@ -145,6 +145,7 @@ class Replica:
             quota,
             self.early_compactor,
             config=config,
+            log_queue=self._log_queue,
             stopwatch=Stopwatch(paxos, store, downtime),
             stamp_time=self._stamp_time,
         )

@@ -90,11 +90,17 @@ class WriteQueue:
         self._items.extendleft(reversed(writes))
         self.request_count += sum(write.request_count for write in writes)
 
-    def due_at(self, *, in_flight: int, round_trip_s: float) -> float:
-        """Return when to take a batch while `in_flight` requests of earlier ones are under way; -inf means at once."""
+    def due_at(self, *, in_flight: int, round_trip_s: float, is_log_syncing: bool = False) -> float:
+        """Return when to take a batch while `in_flight` requests of earlier ones are under way; -inf means at once.
+
+        Args:
+            is_log_syncing: The batch would then only wait for the next sync, so it may as well grow.
+        """
         if not self.request_count:
             return inf
-        if self.request_count >= min(in_flight, self._requests_max):
+        if not in_flight or self.request_count >= self._requests_max:
+            return -inf
+        if self.request_count >= in_flight and not is_log_syncing:
             return -inf
         return self._taken_at + max(_BATCH_INTERVAL_S, round_trip_s / _BATCHES_PER_ROUND_TRIP)
 

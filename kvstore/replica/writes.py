@@ -26,6 +26,7 @@ from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.early_compaction import EarlyCompactor
 from kvstore.replica.leader_requests import LeaderRequests
+from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.maintenance import GC_INTERVAL_S
 from kvstore.replica.quota import Quota
 from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied
@@ -288,6 +289,7 @@ class Proposals:
         early_compactor: EarlyCompactor,
         *,
         config: ReplicaConfig,
+        log_queue: LogQueue,
         stopwatch: Stopwatch,
         stamp_time: Callable[[Origin], None],
     ) -> None:
@@ -296,6 +298,7 @@ class Proposals:
         self._writes = writes
         self._quota = quota
         self._early_compactor = early_compactor
+        self._log_queue = log_queue
         self.waiting_until = -inf  # while the next batch waits for room, when to look again
         self._config = config
         self._next_batch_number = 1
@@ -307,7 +310,11 @@ class Proposals:
         if not self._paxos.proposal_capacity:
             return inf
         in_flight = sum(proposal.request_count for proposal in self.in_flight.values())
-        due_at = self._writes.queue.due_at(in_flight=in_flight, round_trip_s=self._paxos.round_trip_timeout_s)
+        due_at = self._writes.queue.due_at(
+            in_flight=in_flight,
+            round_trip_s=self._paxos.round_trip_timeout_s,
+            is_log_syncing=self._log_queue.syncing_since < inf,
+        )
         return max(due_at, self.waiting_until)
 
     def propose_queued(self, now: float) -> None:

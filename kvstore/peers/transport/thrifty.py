@@ -22,7 +22,7 @@ from kvstore.peers.transport.codec import PeerMessage
 from kvstore.replica.messages import Forward, ReadIndex
 
 DELAY_MAX_S: Final = 0.005
-CLIENTS_IDLE_S: Final = 1.0
+CLIENTS_IDLE_S: Final = 0.05
 """For this long after a follower forwards a read or write, Accepts to it are not delayed: its clients wait for them."""
 
 _Position: TypeAlias = tuple[Ballot, int]

@@ -65,8 +65,7 @@ def test_index_links_to_every_page():
     assert set(ROOT.glob("docs/**/*.md")) - linked == {index.path}
 
 
-# The generated tables of performance.md name the commits that were measured.
-@pytest.mark.parametrize("page", [page for page in PAGES if page.path.name != "performance.md"], ids=str)
+@each_page
 def test_no_page_names_a_commit(page):
     # The lookaheads spare numbers, and words such as "defaced".
     assert not re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,40}\b", page.path.read_text(encoding="utf-8"))

@@ -1,5 +1,8 @@
 """The queue of pending writes: order, cancellation and forwards. `test_writes.py` covers the limits of a batch."""
 
+from math import inf
+
+import pytest
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.types import AcceptorId
@@ -48,3 +51,22 @@ def test_taking_the_forwards_leaves_the_local_writes() -> None:
     assert (queue.request_count, queue.forwarded_count) == (4, 2)
     assert queue.take_received_forwards() == [forward]
     assert drain(queue) == [b"ab"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "in_flight", "is_log_syncing", "is_due"),
+    [
+        ("a", 1, False, True),
+        ("a", 2, False, False),
+        ("a", 1, True, False),
+        ("a", 0, True, True),
+        ("abc", 9, True, True),
+    ],
+)
+def test_small_batch_grows_behind_earlier_ones(
+    keys: str, in_flight: int, *, is_log_syncing: bool, is_due: bool
+) -> None:
+    queue = queue_of("xyz" + keys)
+    queue.take(0.0)
+    due_at = queue.due_at(in_flight=in_flight, round_trip_s=0, is_log_syncing=is_log_syncing)
+    assert due_at == -inf if is_due else 0 < due_at < 0.1

@@ -148,15 +148,14 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     """The leader proposes a batch that is not full only once as many writes are queued as are in flight."""
-    cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_via_each_member()
+    cluster = Cluster(3)
+    node, *_ = cluster.elect_and_put_via_each_member()
     for number in range(8):
         node.replica.writes.add(put(f"a{number}"))
-    cluster.stalled_disks.add(node.node_id)
 
     def slots_proposed() -> int:
         capacity = node.replica.status().proposal_capacity
-        cluster.run_loop_iteration(1)
+        cluster.run_loop_iteration(node.node_id)  # its messages are not delivered yet
         return capacity - node.replica.status().proposal_capacity
 
     assert slots_proposed() == 1
@@ -168,7 +167,6 @@ def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     assert slots_proposed() == 1
     node.replica.writes.add(put("c"))
     assert slots_proposed() == 0, "sixteen are in flight now"
-    cluster.stalled_disks.clear()
     before = node.store.applied_end
     cluster.run_until_idle()
     assert node.store.applied_end == before + 3

@@ -9,8 +9,6 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import TypeAlias
 
-from kvstore.system import platform
-
 _Done: TypeAlias = Callable[[Exception | None], None]
 
 
@@ -33,7 +31,6 @@ class DiskThread:
         self._thread.join()
 
     def _run_jobs(self) -> None:
-        platform.stop_preempting()  # or it would displace the loop, only to wait for the GIL that the loop holds
         for job, on_done in iter(self._jobs.get, None):
             try:
                 job()

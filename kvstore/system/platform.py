@@ -121,13 +121,6 @@ def raise_open_file_limit() -> int:
     return soft
 
 
-def stop_preempting() -> None:
-    """Keep the calling thread from preempting another when it wakes up, where the system can (sched(7))."""
-    if hasattr(os, "SCHED_BATCH"):
-        with suppress(OSError):  # a sandbox may forbid it
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
-
 def limit_unsent_bytes(sock: socket.socket, size_bytes: int) -> None:
     """Keep the kernel from queueing megabytes for a slow link. This does not limit the data in flight."""
     with suppress(OSError):  # a Unix socket, or a connection that has already been reset

@@ -5,6 +5,7 @@ import threading
 
 import pytest
 from celery import Celery, exceptions
+from kvclient import errors
 
 from tests.waiting import WAIT_S, block_until
 
@@ -57,3 +58,18 @@ def test_group_larger_than_one_response_is_read(url):
     for result in results:
         app.backend.mark_as_done(result.id, "x" * 1_400_000)
     assert [len(value) for value in app.ResultSet(results).get(timeout=WAIT_S)] == [1_400_000] * 13
+
+
+def test_result_outlasts_an_outage_of_any_length(url, monkeypatch):
+    app, kinds = new_app(url), (errors.Unavailable, errors.UnknownOutcome)
+    failures = [kind(code=errors.Code.UNAVAILABLE, message="", endpoint="") for kind in kinds]
+    set_result = app.backend.set
+
+    def set_unless_down(key, value):
+        if failures:
+            raise failures.pop()
+        set_result(key, value)
+
+    monkeypatch.setattr(app.backend, "set", set_unless_down)
+    app.backend.mark_as_done("task", 42)
+    assert app.AsyncResult("task").get(timeout=WAIT_S) == 42

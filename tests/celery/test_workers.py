@@ -15,6 +15,7 @@ import pytest
 from celery import chord, exceptions, group
 from kombu import Connection
 from kvclient import Client, errors
+from kvclient.celery import MessageRejected
 
 from kvstore.state.store import Store
 from tests.celery.application import new_app
@@ -152,6 +153,24 @@ def test_tasks_that_run_or_wait_for_longer_than_the_ttl_run_once(url, client, tm
         long.get(timeout=WAIT_S)
         block_until(lambda: not len(queue))
         assert site.starts() == {"long": 1, "delayed": 1}
+
+
+def test_workers_start_and_drain_a_store_that_is_full(tmp_path):
+    with (
+        run_cluster(tmp_path / "cluster", nodes=1, flags=(f"--quota-backend-bytes={4 << 20}",)) as cluster,
+        Client(cluster.endpoints, timeout=WAIT_S) as client,
+        deploy(f"kvstore://{cluster.endpoint(1)}?timeout={WAIT_S}", tmp_path) as site,
+    ):
+        site.start_worker("elsewhere", "-c", "1", "-Q", "other")  # for the next worker to greet
+        with suppress(MessageRejected):
+            for number in itertools.count():
+                site.task("note", f"{number}-" + "x" * 200_000).apply_async(ignore_result=True)
+        assert client.maintenance.alarms()
+        site.start_worker("late", "-c", "1")
+        block_until(lambda: not len(client.queue("celery/queues/celery/0")))
+        block_until(lambda: len(site.starts()) == number)
+        client.maintenance.disarm(*client.maintenance.alarms())
+        block_until(lambda: site.app.control.ping(["late@test"]))
 
 
 def test_thread_pool_with_tls_and_a_login(tmp_path):

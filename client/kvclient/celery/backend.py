@@ -1,5 +1,6 @@
 """The result backend."""
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable
@@ -11,10 +12,12 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import ensure_bytes
 
 from kvclient import errors
-from kvclient.celery.store import OUTAGE_ERRORS, OpenDirectory, Store, Url, shared_store
+from kvclient.celery.store import OUTAGE_ERRORS, RETRY_INTERVAL_S, OpenDirectory, Store, Url, shared_store
+
+logger = logging.getLogger(__name__)
 
 _PREFIX: Final = b"results/"
-_TIMEOUT_S: Final = 60.0  # Celery acknowledges a task even if its result could not be stored, so outlast an outage
+_TIMEOUT_S: Final = 60.0  # outlasts a short outage
 
 
 class Backend(KeyValueStoreBackend):
@@ -57,6 +60,15 @@ class Backend(KeyValueStoreBackend):
                 self._store.client.put(full_key, raw, timeout=_TIMEOUT_S)
         except (errors.InvalidArgument, errors.ResourceExhausted) as error:
             raise exceptions.BackendStoreError(f"the store rejected a result of {len(raw):,} bytes: {error}") from error
+
+    def _store_result(self, task_id: str, *arguments: Any, **options: Any) -> Any:
+        """Wait out an outage of any length. After an error, Celery would record a failure and acknowledge the task."""
+        while True:
+            try:
+                return super()._store_result(task_id, *arguments, **options)
+            except (errors.Unavailable, errors.DeadlineExceeded, errors.UnknownOutcome) as error:
+                logger.warning("cannot store a result; retrying", extra={"task_id": task_id, "error": str(error)})
+                time.sleep(RETRY_INTERVAL_S)
 
     def delete(self, key: bytes | str) -> None:
         self._store.client.delete(_PREFIX + ensure_bytes(key), timeout=_TIMEOUT_S)

@@ -24,7 +24,10 @@ class Binding:
 
     def save(self, client: Client[bytes], *, lease_id: int | None = None) -> None:
         """Write the binding, with a lease if it belongs to a mailbox."""
-        client.put(self.key, json.dumps(asdict(self)), lease=lease_id)
+        value = json.dumps(asdict(self)).encode()
+        # Every connection declares its queues again, which must work while the store is full.
+        if lease_id is not None or (stored := client.get(self.key)) is None or stored.value != value:
+            client.put(self.key, value, lease=lease_id)
 
 
 def read_bindings(client: Client[bytes], exchange: str | None = None) -> dict[Binding, int]:

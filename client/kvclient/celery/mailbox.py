@@ -7,7 +7,7 @@ the bindings are on the owner's lease, so nothing remains of a worker that has d
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -15,7 +15,8 @@ from uuid import uuid4
 
 from kvclient import Client, errors
 from kvclient.celery.bindings import Binding
-from kvclient.celery.store import RETRY_INTERVAL_S, key_part
+from kvclient.celery.store import RETRY_INTERVAL_S, is_store_full, key_part
+from kvclient.types import Lease
 
 logger = logging.getLogger(__name__)
 
@@ -23,9 +24,16 @@ _MESSAGES_MAX: Final = 10_000  # beyond this, the oldest unread message is dropp
 
 
 def send(client: Client[bytes], name: str, raw: bytes, *, lease_id: int) -> None:
-    """Send a message to a mailbox, unless it has gone since its binding was read."""
-    with suppress(errors.NotFound):
+    """Send a message to a mailbox, unless it has gone since its binding was read, or the store is full."""
+    try:
         client.put(_key(name), raw, lease=lease_id)
+    except errors.NotFound:
+        pass
+    except errors.ResourceExhausted as error:
+        if not is_store_full(error):
+            raise
+        # A worker greets the others when it starts. An error would stop it before it could drain the store.
+        logger.warning("message dropped, because the store is full", extra={"mailbox": name})
 
 
 def _key(name: str) -> str:
@@ -45,16 +53,21 @@ class Mailbox:
         self._lock = threading.Lock()  # over the lease, the watch and the bindings
         self._closed = threading.Event()
         self._watch = client.watch(_key(self._name), deletes=False)
-        self._lease = client.lease(ttl_s)
+        self._lease: Lease | None = None  # if there is one, all bindings are saved on it
         threading.Thread(target=self._run, name="kvclient-mailbox", daemon=True).start()
 
     def bind(self, binding: Binding) -> None:
-        """Start receiving the messages that match."""
+        """Start receiving the messages that match. If the store is full, start once it has room."""
         binding = replace(binding, queue=self._name)
         with self._lock:
-            self._restore_lease()
-            binding.save(self._client, lease_id=self._lease.lease_id)
             self._bindings.add(binding)
+            try:
+                if self._lease is not None and self._lease.is_held:
+                    self._save([binding], self._lease)
+                else:
+                    self._restore_lease()
+            except errors.ResourceExhausted as error:
+                logger.warning("mailbox not bound yet", extra={"mailbox": self._name, "error": str(error)})
 
     def unbind(self, binding: Binding) -> None:
         """Stop receiving the messages that match."""
@@ -68,7 +81,7 @@ class Mailbox:
         self._closed.set()
         with self._lock:
             self._watch.close()
-            self._lease.release()
+            self._release_lease()
 
     def _run(self) -> None:
         while not self._closed.is_set():
@@ -96,13 +109,21 @@ class Mailbox:
 
     def _restore_lease(self) -> None:
         """Bind again after an outage. Making Celery reconnect instead would give its running tasks to other workers."""
-        if self._lease.is_held or self._closed.is_set():
+        if self._closed.is_set() or (self._lease is not None and self._lease.is_held):
             return
-        self._lease.release()
+        self._release_lease()
         self._lease = self._client.lease(self._ttl_s)
+        self._save(self._bindings, self._lease)
+
+    def _save(self, bindings: Iterable[Binding], lease: Lease) -> None:
         try:
-            for binding in self._bindings:
-                binding.save(self._client, lease_id=self._lease.lease_id)
+            for binding in bindings:
+                binding.save(self._client, lease_id=lease.lease_id)
         except errors.KvError:
-            self._lease.release()  # so that the next call starts again
+            self._release_lease()  # so that `_restore_lease` starts again
             raise
+
+    def _release_lease(self) -> None:
+        lease, self._lease = self._lease, None
+        if lease is not None:
+            lease.release()

@@ -21,6 +21,11 @@ OpenDirectory = Callable[..., Client[bytes]]
 """`kvstore.open`, which the client may not import."""
 
 
+def is_store_full(error: errors.ResourceExhausted) -> bool:
+    """Tell the storage quota from the other limits, which have the same code."""
+    return "database space exceeded" in str(error)
+
+
 def key_part(name: str) -> str:
     """Escape a name, so that its keys do not lie under those of another."""
     return quote(name, safe="@")

@@ -170,9 +170,9 @@ class Node(ClientRequests):
         if len(self._inbox) > _INBOX_MAX:
             self.dropped_messages += len(messages)  # Paxos tolerates message loss
             return
-        voters, now = self.replica.membership.configuration.voters, monotonic_clock()
+        voters = self.replica.membership.configuration.voters
         for message in messages:
-            self._thrifty_sender.on_received(sender, message, voters, now)  # tracks which voters answer fastest
+            self._thrifty_sender.on_received(sender, message, voters)  # tracks which voters answer fastest
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._inbox.append(partial(self.replica.receive, sender, message))
         if self._inbox:

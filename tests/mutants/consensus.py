@@ -282,6 +282,11 @@ MUTANTS: Final = (
         test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_write_briefly",
     ),
     Mutant(
+        "relies on a slow follower because it has clients",
+        Edit(ThriftySender.messages_to_send_now, " if self._owes_no_vote(follower)", ""),
+        test="tests/sim/test_thrifty_leader.py::test_clients_of_a_slow_follower_do_not_delay_those_of_the_leader",
+    ),
+    Mutant(
         "keeps a stalled voter in the fastest majority",
         # With a constant key, the voters are no longer ranked by their replies.
         Edit(_FastestMajority.on_reply, "key=self._answered.__getitem__", "key=lambda _voter: 0"),

@@ -65,3 +65,16 @@ def test_stalled_voter_delays_one_write_briefly() -> None:
     world.pause(fast_follower)
     assert DELAY_MAX_S / 2 < time_write() < 2 * DELAY_MAX_S
     assert max(time_write() for _ in range(3)) < DELAY_MAX_S / 2
+
+
+def test_clients_of_a_slow_follower_do_not_delay_those_of_the_leader() -> None:
+    world, leader, fast_follower = start_busy_leader()
+    (slow_follower,) = set(world.machine_ids) - {leader, fast_follower}
+    write(world, leader, b"k", b"new")
+    world.machines[slow_follower].disk.slowdowns[0] = 1000
+    write(world, slow_follower, b"k", b"owes a vote")
+    for _ in range(3):
+        sent = collect_events(world, MessageSent)
+        write(world, slow_follower, b"k", b"new")
+        accepts = {event.to: event.at for event in sent if isinstance(event.message, Accept)}
+        assert accepts[fast_follower] == accepts[slow_follower]

@@ -1,9 +1,12 @@
 """A thrifty leader: when busy, it sends at once to its fastest majority only, and to the other members in batches.
 
 A write waits until a majority has voted for its Accept, and a linearizable read until a majority has answered a new
-heartbeat. The other members can therefore get a few milliseconds of Accepts together, which they handle with one
-wake-up and one fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority
-stalls, the pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
+heartbeat. The other members can therefore get several Accepts together, which they handle with one wake-up and one
+fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority stalls, the
+pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
+
+A follower that has just passed on a request gets the next Accept at once, because its clients wait for that. Its vote
+will then come anyway, so it stands in for one of the fastest voters, unless it still owes an earlier vote.
 
 This only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a heartbeat
 cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not delivered.
@@ -21,9 +24,7 @@ from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.peers.transport.codec import PeerMessage
 from kvstore.replica.messages import Forward, ReadIndex
 
-DELAY_MAX_S: Final = 0.005
-CLIENTS_IDLE_S: Final = 0.05
-"""For this long after a follower forwards a read or write, Accepts to it are not delayed: its clients wait for them."""
+DELAY_MAX_S: Final = 0.02
 
 _Position: TypeAlias = tuple[Ballot, int]
 """A ballot, and a slot or heartbeat number within it."""
@@ -47,8 +48,15 @@ class _FastestMajority:
             self._fastest.sort(key=self._answered.__getitem__, reverse=True)  # stable, so a tie displaces nobody
             del self._fastest[followers_needed:]
 
-    def excludes(self, member: AcceptorId) -> bool:
-        return bool(self._fastest) and member not in self._fastest
+    def has_answered(self, voter: AcceptorId, position: _Position) -> bool:
+        return voter in self._answered and self._answered[voter] >= position
+
+    def excludes(self, member: AcceptorId, preferred: Sequence[AcceptorId] = ()) -> bool:
+        """Return whether the majority is complete without `member`, if the `preferred` voters come first."""
+        if not self._fastest:
+            return False
+        ranked = list(dict.fromkeys([*preferred, *self._fastest]))
+        return member not in ranked[: len(self._fastest)]
 
 
 class ThriftySender:
@@ -66,9 +74,10 @@ class ThriftySender:
         self._write_majority = _FastestMajority()
         self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}  # the last one that each peer got without delay
         self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got an Accept without delay
-        self._has_clients_until: dict[AcceptorId, float] = {}
+        self._sent_end: dict[AcceptorId, _Position] = {}  # one past the slot of that Accept
+        self._with_clients: dict[AcceptorId, None] = {}  # the followers that have sent a request since the last Accept
 
-    def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
+    def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId]) -> None:
         """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
         if type(message) is Accepted:
             # `end` is one past the last slot that the sender voted for in this message.
@@ -76,15 +85,18 @@ class ThriftySender:
         elif type(message) is HeartbeatReply:
             self._read_majority.on_reply(sender, (message.ballot, message.heartbeat_number), voters)
         elif type(message) in (Forward, ReadIndex):
-            self._has_clients_until[sender] = now + CLIENTS_IDLE_S
+            self._with_clients[sender] = None
 
     def messages_to_send_now(
         self, messages: Sequence[Envelope[PeerMessage]], now: float
     ) -> list[Envelope[PeerMessage]]:
         """Take new messages, and return those to send now, including delayed ones that are due."""
         selected: list[Envelope[PeerMessage]] = []
+        stand_ins = [follower for follower in self._with_clients if self._owes_no_vote(follower)]
+        has_accept = False
         for envelope in messages:
             to, message = envelope.to, envelope.message
+            has_accept |= type(message) is Accept
             if not self._delayed and type(message) not in (Accept, Heartbeat):
                 selected.append(envelope)
                 continue
@@ -92,15 +104,17 @@ class ThriftySender:
             if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
                 queue.pop()  # the new heartbeat supersedes the delayed one
             queue.append(envelope)
-            if self._can_wait(to, message, now):
+            if self._can_wait(to, message, stand_ins, now):
                 self._delayed[to] = queue
                 self.deadline = min(self.deadline, now + DELAY_MAX_S)
                 continue
             selected += queue
             if type(message) is Accept:
-                self._last_accept_at[to] = now
+                self._last_accept_at[to], self._sent_end[to] = now, (message.ballot, message.slot + 1)
             elif type(message) is Heartbeat:
                 self._last_heartbeat[to] = message
+        if has_accept:
+            self._with_clients.clear()
         if now >= self.deadline:
             selected += chain(*self._delayed.values())
             self._delayed.clear()
@@ -108,14 +122,16 @@ class ThriftySender:
             self.deadline = inf
         return selected
 
-    def _can_wait(self, to: AcceptorId, message: PeerMessage, now: float) -> bool:
+    def _owes_no_vote(self, follower: AcceptorId) -> bool:
+        return follower in self._sent_end and self._write_majority.has_answered(follower, self._sent_end[follower])
+
+    def _can_wait(self, to: AcceptorId, message: PeerMessage, stand_ins: Sequence[AcceptorId], now: float) -> bool:
         """Return whether the peer is outside the fastest majority and just got a similar message without delay.
 
         The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.
         """
-        if type(message) is Accept and self._write_majority.excludes(to):
-            has_clients = now < self._has_clients_until.get(to, -inf)
-            return not has_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
+        if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
+            return to not in self._with_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
         if type(message) is Heartbeat and self._read_majority.excludes(to) and (last := self._last_heartbeat.get(to)):
             # A heartbeat announces that the slots below `decided_end` are decided.
             reports_nothing_new = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)

@@ -349,9 +349,7 @@ class SimulatedProcess:
                 causes.append(item.message_id)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
                 if self._thrifty:
-                    self._thrifty.on_received(
-                        item.sender, item.message, self.replica.membership.configuration.voters, now
-                    )
+                    self._thrifty.on_received(item.sender, item.message, self.replica.membership.configuration.voters)
                 self.replica.receive(item.sender, item.message, now)
             else:
                 item(now)

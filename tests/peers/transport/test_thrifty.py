@@ -12,7 +12,7 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Noop
-from kvstore.peers.transport.thrifty import CLIENTS_IDLE_S, DELAY_MAX_S, ThriftySender
+from kvstore.peers.transport.thrifty import DELAY_MAX_S, ThriftySender
 from kvstore.replica.messages import Forward, ReadIndex
 
 BALLOT = Ballot(1, 1)
@@ -30,9 +30,7 @@ def recipients(thrifty: ThriftySender, message, now: float = 0.0) -> list[int]:
 
 def answer(thrifty: ThriftySender, *, heartbeat_number: int, senders: list[int]) -> None:
     for sender in senders:
-        thrifty.on_received(
-            sender, HeartbeatReply(BALLOT, heartbeat_number, sent_at=0.0, decided_end=10), VOTERS, now=0.0
-        )
+        thrifty.on_received(sender, HeartbeatReply(BALLOT, heartbeat_number, sent_at=0.0, decided_end=10), VOTERS)
 
 
 @pytest.fixture
@@ -87,7 +85,7 @@ def after_write(thrifty: ThriftySender) -> ThriftySender:
     """Return a sender for which nodes 2 and 3 vote first, although node 5 answers heartbeats faster."""
     assert recipients(thrifty, accept(10)) == PEERS
     for sender in (LEARNER, 2, 3, 4, 5):
-        thrifty.on_received(sender, Accepted(BALLOT, start=10, end=11), VOTERS, now=0.0)
+        thrifty.on_received(sender, Accepted(BALLOT, start=10, end=11), VOTERS)
     return thrifty
 
 
@@ -104,10 +102,19 @@ def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> No
 
 
 @pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1, ZERO_BALLOT)])
-def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
-    """A follower that forwards writes or asks for a read index has clients, until it stops for `CLIENTS_IDLE_S`."""
-    after_write.on_received(4, message, VOTERS, now=0.0)
-    assert recipients(after_write, accept(11)) == [2, 3, 4]
-    # The first Accept after a pause goes to everyone. The next shows that node 4 no longer counts as having clients.
-    assert set(recipients(after_write, accept(12), now=CLIENTS_IDLE_S)) == set(PEERS)
-    assert recipients(after_write, accept(13), now=CLIENTS_IDLE_S) == [2, 3]
+def test_follower_with_a_request_stands_in_for_the_next_accept(after_write: ThriftySender, message) -> None:
+    after_write.on_received(4, message, VOTERS)
+    assert recipients(after_write, accept(11)) == [2, 4]
+    assert recipients(after_write, accept(12)) == [2, 3, 3]  # node 3 gets the delayed one first
+
+
+def test_follower_that_owes_a_vote_stands_in_for_nobody(after_write: ThriftySender) -> None:
+    after_write.on_received(4, Forward(1, CommandBatch()), VOTERS)
+    recipients(after_write, accept(11))
+    after_write.on_received(4, Forward(2, CommandBatch()), VOTERS)
+    assert set(recipients(after_write, accept(12))) == {2, 3, 4}
+
+
+def test_learner_stands_in_for_nobody(after_write: ThriftySender) -> None:
+    after_write.on_received(LEARNER, Forward(1, CommandBatch()), VOTERS)
+    assert recipients(after_write, accept(11)) == [2, 3, LEARNER]

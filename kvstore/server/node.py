@@ -133,7 +133,7 @@ class Node(ClientRequests):
         self._release_disk_reserve = release_disk_reserve
         self._log = log
         self._sync_started_at: float | None = None  # by `StageTimers.clock`; None unless the log is being synced
-        self._after_sync: list[Callable[[float], None]] = []
+        self._log_reads: dict[asyncio.Future[tuple[DecidedEntry, ...]], LogRead] = {}  # wait for a sync to end
         self._transport = transport
         self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
         self._connected = frozenset({log.acceptor_id})
@@ -377,7 +377,7 @@ class Node(ClientRequests):
                 case Decided(entries):
                     pass
                 case LogRead() as read:
-                    entries = await between_iterations(self._post_between_syncs, lambda _now: self._read_log(read))
+                    entries = await self._read_log_between_syncs(read)
                     response.is_truncated = not entries and first_slot < self.replica.status().first_slot
                 case _:
                     entries, response.is_truncated = (), True
@@ -387,9 +387,21 @@ class Node(ClientRequests):
     def _read_log(self, read: LogRead) -> tuple[DecidedEntry, ...]:
         return self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
 
-    def _post_between_syncs(self, action: Callable[[float], None]) -> None:
-        """Call `action` from the loop at a moment when no other thread uses the log."""
-        self.post(lambda now: action(now) if self._sync_started_at is None else self._after_sync.append(action))
+    async def _read_log_between_syncs(self, read: LogRead) -> tuple[DecidedEntry, ...]:
+        """Read from the loop, at a moment when no other thread uses the log."""
+        entries: asyncio.Future[tuple[DecidedEntry, ...]] = asyncio.get_running_loop().create_future()
+        self._log_reads[entries] = read
+        self.post(lambda _now: self._serve_log_reads())
+        try:
+            return await entries
+        finally:
+            del self._log_reads[entries]  # or callers that give up during a stall would pile up
+
+    def _serve_log_reads(self) -> None:
+        if self._sync_started_at is None:
+            for entries, read in self._log_reads.items():
+                if not entries.done():
+                    entries.set_result(self._read_log(read))
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""
@@ -575,8 +587,7 @@ class Node(ClientRequests):
         self._sync_started_at = None
         self._log.on_synced()
         self.replica.on_log_synced(now)
-        while self._after_sync:
-            self._after_sync.pop()(now)
+        self._serve_log_reads()
 
     def _on_checkpointed(self, started_at: float, error: Exception | None, now: float) -> None:
         if isinstance(error, StateCorrupt):

@@ -67,6 +67,8 @@ class Mailbox:
                 else:
                     self._restore_lease()
             except errors.ResourceExhausted as error:
+                if not is_store_full(error):
+                    raise
                 logger.warning("mailbox not bound yet", extra={"mailbox": self._name, "error": str(error)})
 
     def unbind(self, binding: Binding) -> None:

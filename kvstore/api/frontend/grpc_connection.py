@@ -166,6 +166,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._cancelled: set[asyncio.Task[None]] = set()
         self._last_request_at = 0.0
         self._identified_stream_id = 0
+        self._stall_timer: asyncio.TimerHandle | None = None
         self.batched_metadata: object = None
 
     def idle_since(self) -> float | None:
@@ -263,7 +264,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Release the buffers and cancel all handlers."""
-        self._stall_timer.cancel()
+        if self._stall_timer is not None:  # `connection_made` may have failed
+            self._stall_timer.cancel()
         self._connection.close()
         self._streams.clear()
         self._cancel(*self.handlers)

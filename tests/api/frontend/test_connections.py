@@ -145,3 +145,13 @@ def test_host_with_most_connections_loses_its_own_unfinished_tls_handshake(run, 
             writer.close()
 
     run(scenario())
+
+
+async def test_connection_that_fails_to_start_is_forgotten(monkeypatch):
+    """Otherwise a shutdown would wait for it for ever."""
+    monkeypatch.setattr("kvstore.net.http2_socket.limit_unsent_bytes", create_autospec(print, side_effect=RuntimeError))
+    asyncio.get_running_loop().set_exception_handler(lambda _loop, _context: None)
+    async with serve() as server, connect(server) as (reader, writer):
+        writer.write(HTTP2_HANDSHAKE)
+        await until_closed(reader)
+        await until(lambda: not server.frontend.connections)

@@ -156,6 +156,8 @@ class Node:
         self._run_slice, self.scheduler.run_slice = self.scheduler.run_slice, self._count_and_run_slice
         self._skipped_s = self.clock_step_s = 0.0
         self.scheduler.clock = self._clock
+        # The window of writes widens with their latency, which in real time depends on the machine's load.
+        self.scheduler.writes._clock = asyncio.get_running_loop().time
 
     def _count_and_run_slice(self, *arguments: Any) -> Any:
         self.slices += 1

@@ -35,8 +35,6 @@ MB = 1 << 20
 LIMIT = 16 * MB
 # Beyond the limit come its margins, the node's own caches, and what the allocator keeps.
 GROWTH_MAX = 5 * LIMIT // 2
-# Under a flood of writes, so do the slots that wait for a sync or a checkpoint. Their number varies with the disk.
-BACKLOG_BYTES_MAX = LIMIT
 CONNECTIONS = 24
 STREAMS = 64
 LARGE_BYTES = 128 << 10
@@ -218,7 +216,7 @@ async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCl
         last_call_bytes = await peak_growth(node, case, connections=1, calls=1)
         await node.fill(LARGE_BYTES)
         growth[case.name] = await peak_growth(node, case, connections=CONNECTIONS) - last_call_bytes
-    assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX + BACKLOG_BYTES_MAX} == {}
+    assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}
 
 
 async def uncharged_bytes(node: Node, case: Case, *, streams: int) -> int | None:

@@ -39,7 +39,7 @@ class Life:
 
     def __init__(self, directory: Path, rng: Random) -> None:
         self.directory, self.rng = directory, rng
-        port = free_base_port()
+        self._port = port = free_base_port()  # reserved while it is referenced
         self.peers = {i: f"127.0.0.1:{port + 10 * i - 9}" for i in NODES}
         self.copies: tuple[int, ...] = (1,)
         self.clients: dict[int, Client] = {}

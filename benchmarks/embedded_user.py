@@ -71,15 +71,18 @@ def put_concurrently(directory: str, seconds: float) -> dict[str, float]:
 
 
 def load(directory: str, keys: float) -> dict[str, float]:
-    """Create keys, a hundred in each transaction."""
+    """For each line of standard input, create that many `keys`, a hundred in each transaction, and print a result."""
+    numbers = count()
 
     def work() -> int:
-        for first in range(0, int(keys), 100):
-            kv.txn().then(*(Put(f"loaded/{number}", _VALUE) for number in range(first, first + 100))).commit()
-        return int(keys)
+        for _ in range(int(keys) // 100):
+            kv.txn().then(*(Put(f"loaded/{next(numbers)}", _VALUE) for _ in range(100))).commit()
+        return int(keys) // 100 * 100
 
     with kvstore.open(directory, timeout=60) as kv:
-        return _measure(work)
+        for _ in sys.stdin:
+            print(json.dumps(_measure(work)), flush=True)
+    return {}
 
 
 def start(directory: str, _amount: float) -> dict[str, float]:

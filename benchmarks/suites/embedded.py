@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from itertools import count
 from multiprocessing.synchronize import Event
 from pathlib import Path
-from statistics import median
+from statistics import fmean, harmonic_mean, median
 from typing import Any, Final
 
 import kvstore
@@ -178,6 +178,7 @@ def _summarize_gets(data: Json) -> Iterator[Row]:
 
 # What writes and starts pay for local reads
 
+_LOAD_PARTS: Final = 50
 _COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is compared
     "put": ("Lone puts", "per_second"),
     "put_concurrently": ("Puts, 256 in flight", "per_second"),
@@ -186,24 +187,55 @@ _COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is c
 }
 
 
+def _load_part(loader: "subprocess.Popen[str]") -> Json:
+    assert loader.stdin is not None
+    assert loader.stdout is not None
+    print(file=loader.stdin, flush=True)
+    result: Json = json.loads(loader.stdout.readline())
+    return result
+
+
+def _whole_load(parts: list[Json]) -> Json:
+    """Average the parts. A median would leave out those in which the node enlarges its row table."""
+    return {
+        "per_second": harmonic_mean(part["per_second"] for part in parts),
+        "server_cpu_us": fmean(part["server_cpu_us"] for part in parts),
+    }
+
+
 def _measure_cost(harness: Harness) -> Json:
     settings, pythons = harness.settings, {"kvstore": sys.executable}
     if settings.baseline:
         pythons["baseline"] = str(Path(settings.baseline).with_name("python"))
     directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
 
-    def compare(task: str, store: str, amount: float, rounds: int | None = None) -> Json:
+    def command(build: str, task: str, store: str, amount: float) -> list[str]:
+        arguments = [ROOT / "benchmarks" / "embedded_user.py", task, directory / build / store, amount]
+        return [pythons[build], "-P", *map(str, arguments)]
+
+    def compare(task: str, store: str, amount: float) -> Json:
         def run(build: str) -> Json:
-            arguments = [ROOT / "benchmarks" / "embedded_user.py", task, directory / build / store, str(amount)]
-            result: Json = json.loads(subprocess.check_output([pythons[build], "-P", *map(str, arguments)]))
+            result: Json = json.loads(subprocess.check_output(command(build, task, store, amount)))
             return result
 
-        return harness.run_alternating({build: partial(run, build) for build in pythons}, rounds=rounds)
+        return harness.run_alternating({build: partial(run, build) for build in pythons})
+
+    def compare_loads() -> Json:
+        """Take turns, because the machine's speed changes by more than the cost within the minute of a whole load."""
+        with ExitStack() as stack:
+            parts = {}
+            for build in pythons:
+                load = command(build, "load", "large", max(100, settings.large_key_count // _LOAD_PARTS))
+                loader = subprocess.Popen(load, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+                parts[build] = partial(_load_part, stack.enter_context(loader))
+                stack.callback(loader.communicate)
+            by_build = harness.run_alternating(parts, rounds=_LOAD_PARTS)
+        return {build: [_whole_load(results)] for build, results in by_build.items()}
 
     return {
         "put": compare("put", "small", 2 * settings.seconds),
         "put_concurrently": compare("put_concurrently", "busy", 2 * settings.seconds),
-        "load": compare("load", "large", settings.large_key_count, rounds=1),
+        "load": compare_loads(),
         "start": compare("start", "large", 0),
     }
 

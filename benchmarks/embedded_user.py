@@ -1,5 +1,6 @@
-"""A process that uses an embedded store: `embedded_user.py TASK DIRECTORY AMOUNT`. It prints its result as JSON.
+"""A process that uses an embedded store: `embedded_user.py TASK DIRECTORY AMOUNT`. It prints its results as JSON.
 
+A task that writes takes one turn for each line of standard input, so that two builds can alternate without a restart.
 It imports nothing of the benchmarks, so that the Python of another build can run it.
 """
 
@@ -19,21 +20,26 @@ import kvstore
 _VALUE: Final = bytes(256)
 _IN_FLIGHT: Final = 256
 _KEYS: Final = 1000
+_SETTLE_S: Final = 0.25  # for the checkpoint that follows a pause, which must not disturb the other build
 
 
-def _measure(work: Callable[[], int]) -> dict[str, float]:
-    """Return the rate of the puts that `work` counts, and the CPU time of this process and its node for each."""
+def _take_turns(work: Callable[[], int]) -> None:
+    """Print the rate of the puts that `work` counts, and the CPU time of this process and its node for each."""
     (node,) = psutil.Process().children()
 
     def cpu_s() -> float:
         return time.process_time() + sum(node.cpu_times()[:2])
 
-    start, start_cpu = time.perf_counter(), cpu_s()
-    puts = work()
-    return {"per_second": puts / (time.perf_counter() - start), "server_cpu_us": 1e6 * (cpu_s() - start_cpu) / puts}
+    for _ in sys.stdin:
+        start, start_cpu = time.perf_counter(), cpu_s()
+        puts = work()
+        elapsed_s = time.perf_counter() - start
+        time.sleep(_SETTLE_S)
+        result = {"per_second": puts / elapsed_s, "server_cpu_us": 1e6 * (cpu_s() - start_cpu) / puts}
+        print(json.dumps(result), flush=True)
 
 
-def put(directory: str, seconds: float) -> dict[str, float]:
+def put(directory: str, seconds: float) -> None:
     """Put one key at a time."""
 
     def work() -> int:
@@ -45,10 +51,10 @@ def put(directory: str, seconds: float) -> dict[str, float]:
 
     with kvstore.open(directory) as kv:
         kv.put("key", _VALUE)
-        return _measure(work)
+        _take_turns(work)
 
 
-def put_concurrently(directory: str, seconds: float) -> dict[str, float]:
+def put_concurrently(directory: str, seconds: float) -> None:
     """Keep `_IN_FLIGHT` puts in flight."""
     numbers = count()
 
@@ -57,21 +63,21 @@ def put_concurrently(directory: str, seconds: float) -> dict[str, float]:
             await kv.put(f"key/{next(numbers) % _KEYS}", _VALUE)
 
     async def work() -> int:
-        end = time.perf_counter() + seconds
+        first, end = next(numbers), time.perf_counter() + seconds
         await asyncio.gather(*(keep_putting(end) for _ in range(_IN_FLIGHT)))
-        return next(numbers)
+        return next(numbers) - first
 
     with asyncio.Runner() as runner:
         kv = runner.run(kvstore.open_async(directory).__aenter__())
         try:
             runner.run(kv.put("key", _VALUE))
-            return _measure(lambda: runner.run(work()))
+            _take_turns(lambda: runner.run(work()))
         finally:
             runner.run(kv.close())
 
 
-def load(directory: str, keys: float) -> dict[str, float]:
-    """For each line of standard input, create that many `keys`, a hundred in each transaction, and print a result."""
+def load(directory: str, keys: float) -> None:
+    """Create keys, a hundred in each transaction."""
     numbers = count()
 
     def work() -> int:
@@ -80,21 +86,19 @@ def load(directory: str, keys: float) -> dict[str, float]:
         return int(keys) // 100 * 100
 
     with kvstore.open(directory, timeout=60) as kv:
-        for _ in sys.stdin:
-            print(json.dumps(_measure(work)), flush=True)
-    return {}
+        _take_turns(work)
 
 
-def start(directory: str, _amount: float) -> dict[str, float]:
+def start(directory: str, _amount: float) -> None:
     """Open the store and get a key."""
     started_at = time.perf_counter()
     with kvstore.open(directory, timeout=60) as kv:
         kv.get("loaded/0")
         elapsed_s = time.perf_counter() - started_at
         (node,) = psutil.Process().children()
-        return {"start_ms": 1e3 * elapsed_s, "server_cpu_us": 1e6 * sum(node.cpu_times()[:2])}
+        print(json.dumps({"start_ms": 1e3 * elapsed_s, "server_cpu_us": 1e6 * sum(node.cpu_times()[:2])}))
 
 
 if __name__ == "__main__":
     task = {function.__name__: function for function in (put, put_concurrently, load, start)}[sys.argv[1]]
-    print(json.dumps(task(sys.argv[2], float(sys.argv[3]))))
+    task(sys.argv[2], float(sys.argv[3]))

@@ -178,7 +178,7 @@ def _summarize_gets(data: Json) -> Iterator[Row]:
 
 # What writes and starts pay for local reads
 
-_LOAD_PARTS: Final = 50
+_TURNS_PER_ROUND: Final = 8
 _COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is compared
     "put": ("Lone puts", "per_second"),
     "put_concurrently": ("Puts, 256 in flight", "per_second"),
@@ -187,19 +187,19 @@ _COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is c
 }
 
 
-def _load_part(loader: "subprocess.Popen[str]") -> Json:
-    assert loader.stdin is not None
-    assert loader.stdout is not None
-    print(file=loader.stdin, flush=True)
-    result: Json = json.loads(loader.stdout.readline())
+def _take_turn(user: "subprocess.Popen[str]") -> Json:
+    assert user.stdin is not None
+    assert user.stdout is not None
+    print(file=user.stdin, flush=True)
+    result: Json = json.loads(user.stdout.readline())
     return result
 
 
-def _whole_load(parts: list[Json]) -> Json:
-    """Average the parts. A median would leave out those in which the node enlarges its row table."""
+def _average(turns: list[Json]) -> Json:
+    """Average the turns. A median would leave out those in which the node checkpoints or enlarges its row table."""
     return {
-        "per_second": harmonic_mean(part["per_second"] for part in parts),
-        "server_cpu_us": fmean(part["server_cpu_us"] for part in parts),
+        "per_second": harmonic_mean(turn["per_second"] for turn in turns),
+        "server_cpu_us": fmean(turn["server_cpu_us"] for turn in turns),
     }
 
 
@@ -208,35 +208,33 @@ def _measure_cost(harness: Harness) -> Json:
     if settings.baseline:
         pythons["baseline"] = str(Path(settings.baseline).with_name("python"))
     directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
+    turn_count = _TURNS_PER_ROUND * settings.rounds
 
     def command(build: str, task: str, store: str, amount: float) -> list[str]:
         arguments = [ROOT / "benchmarks" / "embedded_user.py", task, directory / build / store, amount]
         return [pythons[build], "-P", *map(str, arguments)]
 
-    def compare(task: str, store: str, amount: float) -> Json:
-        def run(build: str) -> Json:
-            result: Json = json.loads(subprocess.check_output(command(build, task, store, amount)))
-            return result
-
-        return harness.run_alternating({build: partial(run, build) for build in pythons})
-
-    def compare_loads() -> Json:
-        """Take turns, because the machine's speed changes by more than the cost within the minute of a whole load."""
+    def compare_writes(task: str, store: str, amount: float) -> Json:
+        """Take short turns, because within a minute the machine's speed changes by more than the cost."""
         with ExitStack() as stack:
-            parts = {}
+            turns = {}
             for build in pythons:
-                load = command(build, "load", "large", max(100, settings.large_key_count // _LOAD_PARTS))
-                loader = subprocess.Popen(load, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-                parts[build] = partial(_load_part, stack.enter_context(loader))
-                stack.callback(loader.communicate)
-            by_build = harness.run_alternating(parts, rounds=_LOAD_PARTS)
-        return {build: [_whole_load(results)] for build, results in by_build.items()}
+                arguments = command(build, task, store, amount)
+                user = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+                turns[build] = partial(_take_turn, stack.enter_context(user))
+                stack.callback(user.communicate)
+            by_build = harness.run_alternating(turns, rounds=turn_count)
+        return {build: [_average(results)] for build, results in by_build.items()}
+
+    def start(build: str) -> Json:
+        result: Json = json.loads(subprocess.check_output(command(build, "start", "large", 0)))
+        return result
 
     return {
-        "put": compare("put", "small", 2 * settings.seconds),
-        "put_concurrently": compare("put_concurrently", "busy", 2 * settings.seconds),
-        "load": compare_loads(),
-        "start": compare("start", "large", 0),
+        "put": compare_writes("put", "small", settings.seconds / 2),
+        "put_concurrently": compare_writes("put_concurrently", "busy", settings.seconds / 2),
+        "load": compare_writes("load", "large", max(100, settings.large_key_count // turn_count)),
+        "start": harness.run_alternating({build: partial(start, build) for build in pythons}),
     }
 
 

@@ -54,6 +54,7 @@ MAKES_NON_BLOCKING = re.compile(r"_NONBLOCK|FIONBIO, \[1\]")
 
 def calls_that_could_wait(trace: list[str], data_dir: Path) -> Iterator[str]:
     non_blocking = {"anon_inode:[eventfd]"}
+    created_here: set[str] = set()
     is_serving = False  # until the process listens, there is nobody to delay
     for line in trace:
         if not (call := CALL.match(line)):
@@ -61,6 +62,11 @@ def calls_that_could_wait(trace: list[str], data_dir: Path) -> Iterator[str]:
         name, target = call["name"], call["descriptor"] or call["path"] or ""
         if MAKES_NON_BLOCKING.search(line):
             non_blocking.update(CHANNEL.findall(line))
+        if name in ("socket", "accept", "accept4", "getsockname"):  # the trace omits the results of socketpair
+            created_here.update(CHANNEL.findall(line))
+        elif name == "sendmsg" and "MSG_NOSIGNAL" in line and target not in created_here:
+            # grpcio makes its non-blocking sockets on other threads, and now and then writes from the caller's.
+            continue
         is_serving = name == "listen" or (is_serving and name != "execve")
         if target.startswith((str(data_dir), str(data_dir.with_name("partitions")))):  # only test clusters have that
             is_allowed = name in FILE_CALLS.split() or name in SYNC_CALLS.split()
@@ -96,6 +102,7 @@ def traced(trace: Path, *command: str) -> tuple[str, ...]:
         "socket.create_connection(server.getsockname())",
         "socket.create_connection(server.getsockname(), timeout=9)",
         "subprocess.run('true')",
+        "a, b = socket.socketpair(); a.sendmsg([b'x'], [], socket.MSG_NOSIGNAL)",
     ],
 )
 def test_blocking_call_is_noticed(tmp_path: Path, statement: str) -> None:

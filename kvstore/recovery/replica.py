@@ -376,7 +376,8 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     for slot, vote in sorted(recovered.accepted.items()):  # before any vote, so that the earlier release still starts
         if _is_obsolete(vote.value):
             raise StateFormatError(str(ObsoleteCommand(slot, revision=store.revision)))
-    if not _is_replayable(log, Slot(first_slot), applied_end):  # a restored backup, a replaced log, or an upgrade
+    # After a restore, the loss of the log or an upgrade, or after a crash while applied slots still waited for the log.
+    if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
     if first_slot == recovered.first_slot:

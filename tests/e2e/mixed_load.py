@@ -122,16 +122,16 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
     raise AssertionError(f"unexpected action: {action}")
 
 
-def to_linearizability_log(decided: list[Value]) -> list[LoggedSlot]:
-    """Convert a node's decided log entries to the checker's log format.
+def to_linearizability_log(decided: dict[int, Value]) -> list[LoggedSlot]:
+    """Convert the decided values, by slot, to the checker's log format.
 
     A retried request can appear in the log more than once. Its copies have the same `session`, which identifies the
     sender, and the same `sequence` number. Nodes apply only the first copy, so each later one becomes a `NoKeyChange`
-    command, which the checker compares between nodes but does not execute.
+    command, which the checker does not execute.
     """
     slots = []
     seen: set[tuple[int, int]] = set()
-    for slot, value in enumerate(decided):
+    for slot, value in decided.items():
         if isinstance(value, Payload):
             batch = CommandBatch.FromString(value.data)
             # One entry can hold many puts, which `expand_put_batches` separates.

@@ -12,7 +12,7 @@ from kvstore.sim.linearizability.checker import check
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of, peers_of, retry
 from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
-from tests.e2e.verify import check_disks_agree, kill_and_read_disks
+from tests.e2e.verify import check_disks_agree, kill_and_read_disks, merge_logs
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.e2e
@@ -52,7 +52,7 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
     disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
 
-    verdict = check(history, {disk.node_id: to_linearizability_log(disk.decided) for disk in disks})
+    verdict = check(history, {"all nodes": to_linearizability_log(merge_logs(disks))})
 
     assert verdict.ok, f"{tmp_path}/history.txt:\n{verdict}"
     assert len(history.operations) > 1000

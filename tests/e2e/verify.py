@@ -5,7 +5,7 @@ Each `Write` atomically puts one value, which no other write uses, under one or 
 
 import sqlite3
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -27,11 +27,10 @@ from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
 _OPS_MAX = 128  # the server's default limit on operations per transaction
-_LOG_PAGE_BYTES = 1 << 24
 
 
 def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> None:
-    """Run every check in this module, which kills the nodes. They must be running and have untruncated logs."""
+    """Run every check in this module, which kills the nodes. They must be running and retain their whole logs."""
     check_revision_order(writes)
     cluster.wait_settled(*cluster.node_ids)
     with ThreadPoolExecutor() as pool:
@@ -47,17 +46,23 @@ def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> No
 class NodeDisk:
     """A stopped node's data.
 
+    A node applies slots on its peers' votes while its own records wait for the disk. After a crash, its log may thus
+    lack applied slots, and the next start truncates it up to `applied_end`, whatever the retention.
+
     Attributes:
+        first_slot: The start of the log.
         applied_end: The number of slots applied to state.db, the key-value database.
         state_hash: A running hash of all applied changes.
-        decided: The decided value of each applied slot.
+        decided: The value of each applied slot that the log has.
         rows: Every put in the history, as (revision, key, value).
     """
 
     node_id: int
+    directory: Path
+    first_slot: int
     applied_end: int
     state_hash: bytes
-    decided: list[Value]
+    decided: dict[int, Value]
     rows: list[tuple[int, bytes, bytes]]
 
 
@@ -96,35 +101,68 @@ def read_disk(directory: Path, node_id: int) -> NodeDisk:
             "SELECT revision, CAST(key AS BLOB), CAST(value AS BLOB) FROM history WHERE version > 0"
         ).fetchall()
     with closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log:
-        decided: list[Value] = []
-        while len(decided) < applied_end:
-            page = log.read_decided(Slot(len(decided)), Slot(applied_end), bytes_max=_LOG_PAGE_BYTES)
-            assert page, f"node {node_id} applied slot {len(decided)} and its log does not have it"
-            decided += [entry.value for entry in page]
-    return NodeDisk(node_id=node_id, applied_end=applied_end, state_hash=state_hash, decided=decided, rows=rows)
+        first_slot, _ = log.slot_range
+        decided: dict[int, Value] = {
+            slot: entry.value
+            for slot in range(first_slot, applied_end)
+            for entry in log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)
+        }
+    return NodeDisk(
+        node_id=node_id,
+        directory=directory,
+        first_slot=first_slot,
+        applied_end=applied_end,
+        state_hash=state_hash,
+        decided=decided,
+        rows=rows,
+    )
+
+
+def merge_logs(disks: Sequence[NodeDisk]) -> dict[int, Value]:
+    """Return the value of each applied slot that any log has, in order, after checking that the logs match."""
+    merged: dict[int, Value] = {}
+    for disk in disks:
+        for slot, actual in disk.decided.items():
+            expected = merged.setdefault(slot, actual)
+            assert actual == expected, f"slot {slot}: node {disk.node_id} decided {actual}, expected {expected}"
+    return dict(sorted(merged.items()))
 
 
 def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
-    """Check that the logs match, and that each node's state equals a replay of the log."""
-    reference = max(disks, key=lambda disk: disk.applied_end)
-    for disk in disks:
-        for slot, (expected, actual) in enumerate(zip(reference.decided, disk.decided, strict=False)):
-            assert actual == expected, f"slot {slot}: node {disk.node_id} decided {actual}, expected {expected}"
-    hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
+    """Check that the logs match, that a quorum has each slot, and that each node's state equals a replay of the log.
+
+    The replay starts from an empty state, or from the least advanced one if every node has truncated its log.
+    """
+    decided = merge_logs(disks)
+    least_advanced = min(disks, key=lambda disk: disk.applied_end)
+    for slot in range(least_advanced.applied_end):
+        lacking = [disk.node_id for disk in disks if slot >= disk.first_slot and slot not in disk.decided]
+        assert 2 * len(lacking) < len(disks), f"slot {slot} is applied, and the logs of nodes {lacking} lack it"
+    base = None if any(disk.first_slot == 0 for disk in disks) else least_advanced
+    hashes = _replay_hashes(base, decided, ends={disk.applied_end for disk in disks})
     for disk in disks:
         assert disk.state_hash == hashes[disk.applied_end], (
             f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_end} slots"
         )
 
 
-def _replay_hash(decided: Sequence[Value]) -> bytes:
+def _replay_hashes(base: NodeDisk | None, decided: Mapping[int, Value], *, ends: Iterable[int]) -> dict[int, bytes]:
+    """Apply `decided` to an empty state or to a copy of `base`'s, and return the state's hash at each of `ends`."""
+    hashes = {}
     with closing(sqlite3.connect(":memory:")) as connection:
+        if base is not None:
+            with closing(sqlite3.connect(base.directory / "state.db")) as source:
+                source.backup(connection)
         store = Store(connection)
-        store.begin_applying()
-        for slot, value in enumerate(decided):
-            store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Payload) else None)
-        store.commit_to_sqlite()
-        return store.state_hash
+        for end in sorted(ends):
+            store.begin_applying()
+            for slot in range(store.applied_end, end):
+                assert slot in decided, f"slot {slot} is applied, and no log has it"
+                value = decided[slot]
+                store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Payload) else None)
+            store.commit_to_sqlite()
+            hashes[end] = store.state_hash
+    return hashes
 
 
 def check_revision_order(writes: Sequence[Write]) -> None:

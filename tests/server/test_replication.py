@@ -13,7 +13,7 @@ from kvstore.paxos.types import Slot
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.history import Recorder
 from tests.e2e.mixed_load import RandomOperations, to_linearizability_log
-from tests.e2e.verify import check_disks_agree, read_disk
+from tests.e2e.verify import check_disks_agree, merge_logs, read_disk
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import start_task, until
 
@@ -264,6 +264,6 @@ async def test_history_is_linearizable_under_crashes_and_partitions(cluster: Vir
     disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
     check_disks_agree(disks)
     history = recorder.history()
-    verdict = check(history, {disk.node_id: to_linearizability_log(disk.decided) for disk in disks})
+    verdict = check(history, {"all nodes": to_linearizability_log(merge_logs(disks))})
     assert verdict.ok, str(verdict)
     assert len(history.operations) > 100

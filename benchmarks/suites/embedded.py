@@ -3,6 +3,7 @@
 import json
 import multiprocessing
 import random
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -179,6 +180,7 @@ def _summarize_gets(data: Json) -> Iterator[Row]:
 # What writes and starts pay for local reads
 
 _TURNS_PER_ROUND: Final = 8
+_STARTS_PER_ROUND: Final = 3
 _COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is compared
     "put": ("Lone puts", "per_second"),
     "put_concurrently": ("Puts, 256 in flight", "per_second"),
@@ -230,11 +232,19 @@ def _measure_cost(harness: Harness) -> Json:
         result: Json = json.loads(subprocess.check_output(command(build, "start", "large", 0)))
         return result
 
+    def compare_starts() -> Json:
+        """Start from equal files, so that the builds do not differ in how much log they happen to have kept."""
+        if settings.baseline:
+            shutil.rmtree(directory / "kvstore" / "large")
+            shutil.copytree(directory / "baseline" / "large", directory / "kvstore" / "large")
+        starts = {build: partial(start, build) for build in pythons}
+        return harness.run_alternating(starts, rounds=_STARTS_PER_ROUND * settings.rounds)
+
     return {
         "put": compare_writes("put", "small", settings.seconds / 2),
         "put_concurrently": compare_writes("put_concurrently", "busy", settings.seconds / 2),
         "load": compare_writes("load", "large", max(100, settings.large_key_count // turn_count)),
-        "start": harness.run_alternating({build: partial(start, build) for build in pythons}),
+        "start": compare_starts(),
     }
 
 

@@ -55,9 +55,11 @@ class RowPublisher:
 
     def _may_publish(self) -> bool:
         replica = self._node.replica
+        status = replica.status()
         configurations = [self._node.configuration(), *(entry.configuration for entry in replica.configurations())]
-        is_alone = all(configuration.members == (replica.status().acceptor_id,) for configuration in configurations)
-        return is_alone and self._is_serving and not self._store.auth.is_enabled
+        is_alone = all(configuration.members == (status.acceptor_id,) for configuration in configurations)
+        is_elected = status.leader is not None  # filling a table any earlier would slow down the start
+        return is_alone and is_elected and self._is_serving and not self._store.auth.is_enabled
 
     async def run(self) -> None:
         """Run until cancelled, or until a table cannot be created."""
@@ -83,10 +85,12 @@ class RowPublisher:
         return self._store.key_change_count + 1
 
     def _create_table(self) -> RowTableWriter | None:
+        # Each new table is filled with all keys again, so a store that has outgrown one gets more room.
+        growth = 2 if self._table is None else 4
         try:
             self._table = RowTableWriter(
                 self._table_name,
-                key_count=self._store.key_index.key_count_with_deleted,
+                capacity=growth * self._store.key_index.key_count_with_deleted,
                 txn_operations_max=self._node.limits.txn_operations_max,
             )
         except OSError as error:

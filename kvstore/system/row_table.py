@@ -29,7 +29,7 @@ _SEED, _CELL_COUNT, _TXN_OPERATIONS_MAX, _CHECKPOINTED_END, _VALID_UNTIL_MS, _FI
 _WORD_BYTES: Final = 8
 ROW_MASK: Final = (1 << 48) - 1
 _TAG_MASK: Final = 0xFFFF << 48
-_KEYS_MIN: Final = 1 << 14
+_CAPACITY_MIN: Final = 1 << 15
 _HAS_ATOMIC_WORDS: Final = struct.calcsize("P") == _WORD_BYTES  # a 32-bit process could load half of a new cell
 
 # Python lacks these names, and `os.memfd_create`, if it was built for an old C library.
@@ -58,14 +58,14 @@ def _find_cell(words: memoryview, key: bytes) -> tuple[int, int, int]:
 
 
 class RowTableWriter:
-    """The node's side of a table with room for twice `key_count` keys. Raises `OSError` if it cannot be created.
+    """The node's side of a table with room for at least `capacity` keys. Raises `OSError` if it cannot be created.
 
     Attributes:
         is_withdrawn: Whether users can no longer read through this table. That is final, and later calls do nothing.
     """
 
-    def __init__(self, name: str, *, key_count: int, txn_operations_max: int) -> None:
-        self._free_cells = 2 * max(key_count, _KEYS_MIN)
+    def __init__(self, name: str, *, capacity: int, txn_operations_max: int) -> None:
+        self._free_cells = max(capacity, _CAPACITY_MIN)
         cell_count = 2 * self._free_cells
         # A search may run past the last cell instead of wrapping around. Pages that it does not reach take no memory.
         size_bytes = (_FIRST_CELL + cell_count + self._free_cells) * _WORD_BYTES

@@ -412,7 +412,7 @@ def test_table_cannot_be_truncated_and_is_invisible_until_published():
     script = """
 import sys
 from kvstore.system.row_table import RowTableWriter
-table = RowTableWriter("name", key_count=0, txn_operations_max=1)
+table = RowTableWriter("name", capacity=0, txn_operations_max=1)
 for step in (lambda: table.publish(valid_until=1e12, checkpointed_end=0), table.withdraw, lambda: None):
     print(table._fd, flush=True)
     sys.stdin.readline()

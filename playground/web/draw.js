@@ -50,7 +50,8 @@ function tally({ acceptors, agreed, quorum, value }, phase) {
 function slot({ slot, value, ballot, isSynced = true }) {
   const classes = `slot ${colorOf(value)} ${ballot ? "" : "learned"} ${isSynced ? "" : "pending"}`;
   const title = `${value} in slot ${slot}${ballot ? ` at ballot ${ballot}` : ""}${isSynced ? "" : ", not yet on disk"}`;
-  return html("span", { class: classes, title }, html("small", {}, html("span", {}, "slot "), `${slot}:`), html("b", {}, value), ballot && html("small", {}, html("span", {}, "at "), ballot));
+  const brief = value.replace(/^acceptors (.*)/, "{$1}"); // a narrow node has no room for the word
+  return html("span", { class: classes, title }, html("small", {}, html("span", {}, "slot "), `${slot}:`), html("b", {}, brief), ballot && html("small", {}, html("span", {}, "at "), ballot));
 }
 
 function fact(name, content) {

@@ -576,6 +576,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
             "If it becomes a new cluster:\n"
             "  - Acknowledged writes that never reached this node are lost, and unacknowledged ones may appear.\n"
             "  - History is compacted. Clients must read their keys and take their locks again.\n"
+            "  - A pending upgrade is finalized, unless you do this and start the node with the previous release.\n"
             "  - The other nodes must never run on their old data again, or there may be two clusters.\n"
             "If a majority of the voters can still be started, do that instead: it loses nothing."
         )

@@ -191,7 +191,14 @@ def test_peer_address_is_recognized(kv_cluster):
 
 @pytest.mark.parametrize(
     ("supported", "remedy"),
-    [((20, 20, 20), ""), ((20, 0, 20), ""), ((21, 20, 0), "on nodes 2, 3 too"), ((21, 21, 21), "once you trust")],
+    [
+        ((20, 20, 20), ""),
+        ((20, 0, 20), ""),
+        ((21, 20, 20), "on nodes 2, 3 too, then"),
+        ((21, 20, 0), "on node 2 too and start node 3 with the new release, then"),
+        ((21, 21, 0), "start node 3 with the new release, then"),
+        ((21, 21, 21), "once you trust"),
+    ],
 )
 def test_pending_upgrade_is_found(supported, remedy):
     members = [

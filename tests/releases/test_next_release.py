@@ -176,3 +176,15 @@ def test_embedded_store_rises_by_itself_unless_told_to_hold(upgraded, tmp_path):
     with pytest.raises(kvstore.OpenError, match=TOO_OLD):
         increment()
     assert open_upgraded(hold=True) == str(NEXT_VERSION)
+
+
+def test_quorum_loss_with_the_previous_release_leaves_the_upgrade_pending(nodes, upgraded):
+    node = nodes[0]
+    node.start("--id", 1, "--peers", peer_list(node)).wait_voting().stop()
+    node.restart(**upgraded).wait_voting().stop()
+    assert "A pending upgrade is finalized, unless" in kv_admin(
+        "force-new-cluster", node.directory, "--accept-data-loss"
+    )
+    node.restart().wait_voting().stop()
+    with pytest.raises(grpc.RpcError, match=NEEDS_VERSION):
+        append(node.restart(**upgraded).wait_voting())

@@ -19,6 +19,10 @@ def _to_url(address: str, connections: ConnectionManager) -> str:
     return address if "://" in address else f"{scheme}://{address}"
 
 
+def _name_nodes(members: Sequence[Member]) -> str:
+    return ("node " if len(members) == 1 else "nodes ") + ", ".join(str(member.member_id) for member in members)
+
+
 def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | None:
     """Return the state of an unfinished upgrade and its next step, or None if no member supports a newer version."""
     newest = max((member.supported_version for member in members), default=0)
@@ -27,8 +31,14 @@ def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | Non
         return None
     state = f"an upgrade from cluster version {current} to {newest} is pending, and can still be rolled back"
     # A member without a name has never started, and cannot join later with an older release.
-    if others := [str(member.member_id) for member in members if member.name and member.supported_version < newest]:
-        return state, f"run the new release on nodes {', '.join(others)} too, then run kv-client finalize-upgrade"
+    started = [member for member in members if member.name]
+    steps = []
+    if older := [member for member in started if 0 < member.supported_version < newest]:
+        steps.append(f"run the new release on {_name_nodes(older)} too")
+    if silent := [member for member in started if not member.supported_version]:
+        steps.append(f"start {_name_nodes(silent)} with the new release")
+    if steps:
+        return state, f"{' and '.join(steps)}, then run kv-client finalize-upgrade"
     return state, "once you trust the new release, run kv-client finalize-upgrade"
 
 

@@ -67,7 +67,7 @@ function upgradeBanners(members) {
   const current = members[0]?.details?.cluster_version, newest = Math.max(...members.map(supported));
   if (!(newest > current)) return [];
   const others = members.filter(member => member.name && supported(member) < newest);
-  const first = others.length ? `Run the new release on ${listNames(others)} too, then` : "Once you trust the new release,";
+  const first = others.length ? `Once the new release is running on ${listNames(others)} too,` : "Once you trust the new release,";
   return [banner("warning", `An upgrade from cluster version ${current} to ${newest} is pending`,
     `It can still be rolled back. ${first} run kv-client finalize-upgrade.`)];
 }

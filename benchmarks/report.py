@@ -162,26 +162,27 @@ def format_table(suite: Suite, results: Mapping[str, Json], *, is_detailed: bool
         is_detailed: Add what only developers need: the CPU time, and the comparison with a baseline.
     """
     header = ["Name", "Measurement", "Result", "Target", "CPU per operation", "Against the baseline"]
-    table, runs = [header, ["---"] * len(header)], set()
+    table, dates, others = [header, ["---"] * len(header)], set(), set()
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
-            runs.add(f"on {result['measured_at'][:10]}")
+            dates.add(result["measured_at"][:10])
             if "etcd" in benchmark.requires:
-                runs.add(f"with etcd {result['versions']['etcd']}")
+                others.add(f"with etcd {result['versions']['etcd']}")
             against_baseline = []
             if is_detailed and "baseline" in result:
-                runs.add(f"with the baseline `{result['baseline']}`")
+                others.add(f"with the baseline `{result['baseline']}`")
                 against_baseline = _format_baseline(benchmark, result)
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 target = row.target + ("" if row.meets_target else ", **missed**")
                 ratio = against_baseline[index] if against_baseline else ""
                 cpu = row.cpu if is_detailed else ""
                 table.append(["" if index else name, row.label, row.value, target, cpu, ratio])
-    if not runs:
+    if not dates:
         return "Not measured."
     columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # keep those with data rows
     lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
-    return "\n".join([*lines, "", f"Measured {', '.join(sorted(runs))}."])
+    circumstances = [f"on {' and '.join(sorted(dates))}", *sorted(others)]
+    return "\n".join([*lines, "", f"Measured {', '.join(circumstances)}."])
 
 
 def _format_baseline(benchmark: Benchmark, result: Json) -> list[str]:

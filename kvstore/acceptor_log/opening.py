@@ -185,8 +185,9 @@ def read_rows(
     connection: sqlite3.Connection, *, truncated_prefix: TruncatedPrefix, path: Path
 ) -> Generator[LogRow, None, None]:
     """Yield the unverified rows in order. Raise `UnreadableLog` if SQLite's own integrity check fails."""
-    # A corrupt freelist goes unnoticed by reads but destroys records on the next write.
-    if (page_error := find_page_error(connection)) is not None:
+    # Reads notice neither a corrupt freelist, which destroys records on the next write, nor a corrupt index, which
+    # fails every write of the metadata.
+    if (page_error := find_page_error(connection, with_indexes=True)) is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
     query = "SELECT * FROM records WHERE sequence > ? ORDER BY sequence"
     yield from map(LogRow._make, connection.execute(query, (truncated_prefix.sequence,)))

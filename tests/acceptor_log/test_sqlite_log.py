@@ -8,6 +8,8 @@ up to it. The `high-water` file holds three copies (*blocks*) of a *mark*: the l
 import re
 import shutil
 import sqlite3
+from contextlib import closing
+from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -401,3 +403,45 @@ def test_truncation_shrinks_a_mostly_empty_file(tmp_path: Path) -> None:
     log = open_sqlite_acceptor_log(tmp_path)
     assert list(log.recover(from_slot=Slot(0)).accepted) == [15]
     log.close()
+
+
+def use_every_table(directory: Path) -> None:
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        log.append(write(accept(slot=9, round_=9, data=bytes(50_000))))
+    with closing(open_sqlite_acceptor_log(directory)) as log:  # only records below a synced mark can be deleted
+        log.truncate(first_slot=Slot(10))
+    open_sqlite_acceptor_log(directory).close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stride", [19, pytest.param(1, marks=pytest.mark.soak)])
+def test_flipped_bit_in_the_structure_is_corruption_or_harmless(directory: Path, tmp_path: Path, stride: int) -> None:
+    """Any other error would stop the node at every start, instead of making it recover from its peers."""
+    content = (directory / "acceptor.db").read_bytes()
+    texts_and_values = re.finditer(rb"[ -~\n]{24,}|(.)\1{500,}", content)
+    skipped = {offset for match in texts_and_values for offset in range(match.start() + 4, match.end() - 4)}
+    skipped |= {18, 60, 61, 62, 63}  # SQLite's format version and ours: a newer format is refused, never discarded
+    used = [at for at in range(len(content)) if at not in skipped and any(content[max(0, at - 2) : at + 3])]
+    other_errors = {}
+    for offset, bit in list(product(used, range(8)))[::stride]:
+        victim = copy_directory(directory, tmp_path / "victim")
+        flip_bit(victim / "acceptor.db", offset, bit)
+        try:
+            use_every_table(victim)
+        except StorageError as error:
+            if not error.is_corruption:
+                other_errors[offset, bit] = str(error)
+        shutil.rmtree(victim)
+    assert not other_errors
+
+
+def test_corrupt_index_is_detected(directory: Path) -> None:
+    """Only writes use the index of the metadata."""
+    database = directory / "acceptor.db"
+    with closing(sqlite3.connect(database)) as connection:
+        (page,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE type = 'index'").fetchone()
+    key = database.read_bytes().index(b"identity", (page - 1) * schema.PAGE_BYTES)
+    flip_bit(database, key - 3, 6)  # the length of the entry's header
+    with pytest.raises(UnreadableLog) as caught:
+        open_sqlite_acceptor_log(directory)
+    assert caught.value.is_corruption

@@ -11,6 +11,7 @@ import pytest
 
 from tests.deploy.engines import NEEDS_ENGINES, Machine, build_image, private_machine
 from tests.deploy.hosts import ROOT
+from tests.e2e.clusters import script_path
 from tests.e2e.nodes import unstarted_nodes
 from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, control_plane
 from tests.waiting import WAIT_S, block_until
@@ -84,7 +85,7 @@ def test_compose_cluster_survives_a_lost_volume(machine: Machine, image: Path, m
     certs = machine.directory / "certs"
     compose("cp", "kv1:/certs", machine.directory)
     tls = (f"--cacert={certs}/ca.crt", f"--cert={certs}/client.root.crt", f"--key={certs}/client.root.key")
-    get = ("kv-client", "--endpoints=127.0.0.1:2379", f"--timeout={WAIT_S}", *tls, "get", "greeting")
+    get = (script_path("kv-client"), "--endpoints=127.0.0.1:2379", f"--timeout={WAIT_S}", *tls, "get", "greeting")
     assert machine.run(*get) == "hello\n"
 
 

@@ -185,6 +185,7 @@ def test_salvage_replays_unapplied_log(tmp_path: Path) -> None:
     result = admin("force-new-cluster", data / "1", "--to-backup", tmp_path / "last.db")
     assert result.exit_code == 0, result.output
     assert " 0 slots" not in result.output  # the number of slots replayed from the log
+    assert "a pending upgrade is finalized, unless" in result.output
     admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new")
     result = admin("sql", tmp_path / "new", "select key, value from current_keys order by key", "-o", "json")
     assert json.loads(result.output) == [{"key": "in the log", "value": "9"}, {"key": "in the state", "value": "1"}]

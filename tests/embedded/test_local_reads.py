@@ -445,6 +445,19 @@ def test_keys_that_share_a_cell_are_told_apart(kv):
 # Resources
 
 
+def test_store_that_outgrows_its_table_gets_one_with_room_for_four_times_its_keys(kv):
+    def capacity() -> int:
+        wait_until_stored(kv)
+        return len(kv._reads._cache.table.words) // 3  # twice as many cells as keys, and a tail for long searches
+
+    keys = [f"key/{number}" for number in range(capacity() + 1000)]
+    put_all(kv, keys, b"value")
+    assert 4 * (len(keys) - 1010) <= capacity() <= 4 * (len(keys) + 10)
+    for key in keys[::1000]:
+        assert is_local(kv, partial(kv.get, key))
+        assert kv.get(key).value == b"value"
+
+
 def test_cache_is_bounded_in_bytes(kv, monkeypatch):
     monkeypatch.setattr(local_reads, "CACHE_BYTES_MAX", 1 << 20)
     large = [f"large/{number}" for number in range(50)]

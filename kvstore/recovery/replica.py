@@ -380,6 +380,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
+        logger.info("truncating the log, which cannot replay all applied slots", extra={"first_index": first_slot})
     if first_slot == recovered.first_slot:
         return recovered
     log.truncate(first_slot=Slot(first_slot))

@@ -3,6 +3,7 @@
 Each `Write` atomically puts one value, which no other write uses, under one or more keys.
 """
 
+import re
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,6 +27,7 @@ from tests.e2e.clusters import call_rpc, connect, retry, status_of
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
+FORCED_TRUNCATION = "truncating the log, which cannot replay all applied slots"
 _OPS_MAX = 128  # the server's default limit on operations per transaction
 
 
@@ -83,7 +85,16 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     assert wait_until(lambda: min(saved()) >= applied, timeout_s=WAIT_S), f"saved {saved()} of {applied}"
     for node_id in cluster.node_ids:
         cluster.kill(node_id)
-    return [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
+    disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
+    for disk in disks:
+        output = cluster.log_path(disk.node_id).read_text(errors="replace")
+        check_truncation(disk, forced=map(int, re.findall(rf"{FORCED_TRUNCATION} first_index=(\d+)", output)))
+    return disks
+
+
+def check_truncation(disk: NodeDisk, *, forced: Iterable[int]) -> None:
+    """Check that a log starts at slot 0, or at one of the slots where recovery has said that it had to truncate it."""
+    assert disk.first_slot in {0, *forced}, f"node {disk.node_id} dropped its first {disk.first_slot} slots needlessly"
 
 
 def _slots_saved_in_state_db(directory: Path) -> int:

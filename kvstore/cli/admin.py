@@ -564,7 +564,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
         click.echo(
             f"saved the state of {directory} and {salvaged.replayed_slots} slots from its log to {to_backup}\n"
             "acknowledged writes that never reached this node are missing, and unacknowledged ones may appear\n"
-            "a pending upgrade is finalized, unless you do this, restore and start with the previous release\n"
+            "a pending upgrade is finalized, unless the previous release runs this command, the restore and the nodes\n"
             f"to accept that, run for each node of the new cluster: kv-admin restore {to_backup} --data-dir DIR"
         )
         return

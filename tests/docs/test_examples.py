@@ -71,6 +71,9 @@ class Shell:
                 command, shell=True, text=True, timeout=2 * WAIT_S, cwd=self._directory, env=self._env
             )
             assert not expected or _TIME.sub("", output) == _TIME.sub("", expected), command
+        if removal := re.fullmatch(r"kv-client member remove (\d+)", command):
+            (removed,) = (server for server in self.servers if server.args[1:3] == ["--id", removal[1]])
+            assert removed.wait(timeout=WAIT_S) == 0  # it exits by itself
 
     def start_cluster(self) -> None:
         """Start the nodes that `kv-cluster up` would, but faster."""

@@ -4,15 +4,12 @@ Mutants of the membership code are simulated as by `kv-sim check --profile membe
 simulated with the default settings.
 """
 
-import signal
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
-from types import FrameType
 
 from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
-from tests.mutants import membership
+from tests.mutants import membership, step_timer
 from tests.mutants.mutant import Mutant, is_caused_by_outdated_mutant
 
 SEEDS_MAX = 200
@@ -61,30 +58,15 @@ def _run(seed: int, *, membership_profile: bool) -> Detection | None:
         seed, SimulationConfig.from_seed(seed, nodes=(4, 5), membership_profile=True) if membership_profile else None
     )
     try:
-        with _cpu_timer():
+        with step_timer.raising_on_expiry(_StepTimeout, f"a step exceeded {_STEP_S_MAX:g} s of CPU time"):
             for _ in range(_STEPS_MAX):
-                signal.setitimer(signal.ITIMER_VIRTUAL, _STEP_S_MAX)
+                step_timer.start(_STEP_S_MAX)
                 if not simulation.step():
                     return None
     except InvariantViolation as violation:
         if is_caused_by_outdated_mutant(violation):  # the mutant's patch uses a name that no longer exists
             raise
         return Detection(seed, violation.invariant, str(violation))
-    except _StepTimeout:
-        return Detection(seed, "Liveness", f"a step exceeded {_STEP_S_MAX:g} s of CPU time")
+    except _StepTimeout as timeout:
+        return Detection(seed, "Liveness", str(timeout))
     return Detection(seed, "Liveness", f"the run exceeded {_STEPS_MAX} steps")
-
-
-@contextmanager
-def _cpu_timer() -> Iterator[None]:
-    """Raise `_StepTimeout` in the block when `ITIMER_VIRTUAL` expires."""
-
-    def interrupt(_number: int, _frame: FrameType | None) -> None:
-        raise _StepTimeout
-
-    before = signal.signal(signal.SIGVTALRM, interrupt)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, before)

@@ -1,13 +1,12 @@
 """Which deliberate bugs the search finds by itself."""
 
-import signal
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 from unittest.mock import patch
 
 from playground.driver import Event, Node, Step
-from tests.mutants import consensus, durability, membership, round_trips
+from tests.mutants import consensus, durability, membership, round_trips, step_timer
 from tests.mutants.mutant import Mutant
 from tests.search.explorer import Counterexample, Explorer
 from tests.search.scopes import Scope
@@ -72,18 +71,11 @@ def _time_limit_on_steps() -> Iterator[None]:
     take = Node.take
 
     def take_in_time(node: Node, step: Step, *, decided_end: int) -> list[Event]:
-        signal.setitimer(signal.ITIMER_VIRTUAL, _STEP_CPU_S_MAX)
+        step_timer.start(_STEP_CPU_S_MAX)
         try:
             return take(node, step, decided_end=decided_end)
         finally:
-            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+            step_timer.stop()
 
-    def interrupt(*_arguments: object) -> None:
-        raise TimeoutError("the step does not end")
-
-    previous = signal.signal(signal.SIGVTALRM, interrupt)
-    try:
-        with patch.object(Node, "take", take_in_time):
-            yield
-    finally:
-        signal.signal(signal.SIGVTALRM, previous)
+    with step_timer.raising_on_expiry(TimeoutError, "the step does not end"), patch.object(Node, "take", take_in_time):
+        yield

@@ -124,6 +124,7 @@ class SqliteAcceptorLog(AcceptorLog):
         self._blocked_wal_bytes = 0  # written since the last complete checkpoint
         self._replaced_connections: list[sqlite3.Connection] = []  # to former files that still have readers
         self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
+        self._is_syncing = False  # another thread's statement would wait for a checkpoint, or make it fail
         self._failure: str | None = None
 
     @property
@@ -133,9 +134,13 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def sync(self) -> None:
         """Sync the WAL, and copy it into the database if it has grown long."""
-        self._sync_wal()
-        if self._has_released_pages or self._wal_bytes >= schema.CHECKPOINT_BYTES:
-            self._checkpoint()
+        self._is_syncing = True
+        try:
+            self._sync_wal()
+            if self._has_released_pages or self._wal_bytes >= schema.CHECKPOINT_BYTES:
+                self._checkpoint()
+        finally:
+            self._is_syncing = False
 
     def _sync_wal(self) -> None:
         try:
@@ -145,6 +150,7 @@ class SqliteAcceptorLog(AcceptorLog):
             raise LogWriteFailed(self.directory.acceptor_db, reason=self._failure) from error
 
     def _commit_rows(self, rows: list[LogRow]) -> None:
+        assert not self._is_syncing, "an append during a sync"
         self._insert(rows)
         size = sum(_ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value)) for row in rows)
         # An estimate: each commit rewrites the last page, and adding pages rewrites three more that refer to them.
@@ -260,6 +266,7 @@ class SqliteAcceptorLog(AcceptorLog):
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """Run the `with` block as a transaction. Writing can resume after `DiskFull`, but not `LogWriteFailed`."""
+        assert not self._is_syncing, "a write during a sync"
         if self._failure is not None:
             raise LogWriteFailed(self.directory.acceptor_db, reason=f"an earlier write failed: {self._failure}")
         try:
@@ -353,6 +360,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 self._move_to_new_file()
 
     def _read(self, sequence: int) -> LogRow | None:
+        assert not self._is_syncing, "a read during a sync"
         with translate_errors(self.directory.acceptor_db):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return LogRow._make(found[0]) if found else None

@@ -13,13 +13,14 @@ import asyncio
 import logging
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import open_state_read_only
+from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Slot
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFailed
@@ -28,6 +29,7 @@ from kvstore.system.sqlite import find_page_error
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+ReadDecided = Callable[[Slot, Slot, int], Awaitable[Sequence[DecidedEntry]]]
 
 _SHUTDOWN_MARKER: Final = "state-clean-shutdown"
 _ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching threads
@@ -81,8 +83,11 @@ async def verify_state(
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
 
 
-async def scrub(log: SqliteAcceptorLog) -> None:
+async def scrub(log: SqliteAcceptorLog, read_decided: ReadDecided) -> None:
     """Verify the log and the state database next to it periodically, until cancelled.
+
+    Args:
+        read_decided: Does what `log.read_decided(start, end, bytes_max)` does, at a moment when the log is not syncing.
 
     Raises:
         StateCorrupt: If the state database is corrupt.
@@ -90,15 +95,15 @@ async def scrub(log: SqliteAcceptorLog) -> None:
     """
     while True:
         await verify_state(log.directory.state, cpu_share=_SCRUB_CPU_SHARE, rows_per_step=_SCRUB_ROWS_PER_STEP)
-        await _verify_log(log)
+        await _verify_log(log, read_decided)
         await asyncio.sleep(_SCRUB_INTERVAL_S)
 
 
-async def _verify_log(log: SqliteAcceptorLog) -> None:
+async def _verify_log(log: SqliteAcceptorLog, read_decided: ReadDecided) -> None:
     start, end = log.slot_range
     while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
         # Reading verifies each record's checksum. The values are not used, so undecided slots may be read too.
-        entries = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
+        entries = await read_decided(start, end, _LOG_READ_BYTES)
         start = Slot(entries[-1].slot + 1 if entries else start + 1)
         await asyncio.sleep(_LOG_READ_PAUSE_S)
 

@@ -14,7 +14,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, closing
+from contextlib import ExitStack, aclosing, closing
 from functools import partial
 from typing import Final, assert_never
 
@@ -68,6 +68,8 @@ from kvstore.system.failpoints import failpoint, with_failpoints
 from kvstore.system.platform import monotonic_clock
 
 logger = logging.getLogger(__name__)
+
+_Entries = tuple[DecidedEntry, ...]
 
 _LOG_INTERVAL_S: Final = 60.0
 
@@ -133,7 +135,8 @@ class Node(ClientRequests):
         self._release_disk_reserve = release_disk_reserve
         self._log = log
         self._sync_started_at: float | None = None  # by `StageTimers.clock`; None unless the log is being synced
-        self._log_reads: dict[asyncio.Future[tuple[DecidedEntry, ...]], LogRead] = {}  # wait for a sync to end
+        self._log_reads: dict[asyncio.Future[_Entries], Callable[[], _Entries]] = {}  # wait for a sync to end
+        self._disk_threads = ExitStack()
         self._transport = transport
         self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
         self._connected = frozenset({log.acceptor_id})
@@ -377,20 +380,20 @@ class Node(ClientRequests):
                 case Decided(entries):
                     pass
                 case LogRead() as read:
-                    entries = await self._read_log_between_syncs(read)
+                    entries = await self.read_decided(read.start, read.end, read.bytes_max)
                     response.is_truncated = not entries and first_slot < self.replica.status().first_slot
                 case _:
                     entries, response.is_truncated = (), True
             response.values.extend(encode_value(entry.value) for entry in entries)
         return response
 
-    def _read_log(self, read: LogRead) -> tuple[DecidedEntry, ...]:
+    def _read_log(self, read: LogRead) -> _Entries:
         return self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
 
-    async def _read_log_between_syncs(self, read: LogRead) -> tuple[DecidedEntry, ...]:
-        """Read from the loop, at a moment when no other thread uses the log."""
-        entries: asyncio.Future[tuple[DecidedEntry, ...]] = asyncio.get_running_loop().create_future()
-        self._log_reads[entries] = read
+    async def read_decided(self, start: Slot, end: Slot, bytes_max: int) -> _Entries:
+        """Call `AcceptorLog.read_decided` from the node's loop, at a moment when no other thread uses the log."""
+        entries: asyncio.Future[_Entries] = asyncio.get_running_loop().create_future()
+        self._log_reads[entries] = partial(self._log.read_decided, start, end, bytes_max=bytes_max)
         self.post(lambda _now: self._serve_log_reads())
         try:
             return await entries
@@ -401,7 +404,7 @@ class Node(ClientRequests):
         if self._sync_started_at is None:
             for entries, read in self._log_reads.items():
                 if not entries.done():
-                    entries.set_result(self._read_log(read))
+                    entries.set_result(read())
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""
@@ -434,12 +437,18 @@ class Node(ClientRequests):
     async def run(self) -> None:
         """Run iterations until `stop` is called. Any exception is fatal to the process."""
         self.store.disable_automatic_checkpoints()
-        with (
-            closing(DiskThread("log-sync")) as self._log_thread,
-            closing(DiskThread("checkpoint")) as self._state_thread,
-        ):
-            await self._run_iterations()
+        self._log_thread = self._disk_threads.enter_context(closing(DiskThread("log-sync")))
+        self._state_thread = self._disk_threads.enter_context(closing(DiskThread("checkpoint")))
+        await self._run_iterations()
+        self.wait_for_disk_threads()
         await self._write_rest_of_log()
+
+    def wait_for_disk_threads(self) -> None:
+        """Block until the last sync and checkpoint have ended. Call this after `run`, before closing the databases.
+
+        A failed `run` does not wait by itself, because a stalled disk would then keep the process from exiting.
+        """
+        self._disk_threads.close()
 
     async def _run_iterations(self) -> None:
         replica, store, thrifty, loop = self.replica, self.store, self._thrifty_sender, asyncio.get_running_loop()

@@ -385,7 +385,7 @@ class Server(PeerHandler):
         self._run_until_stop(report_low_space(self.disk_space, node), name="disk space")
         self._run_until_stop(leave_stuck_readers(node, log.directory.state, self.disk_space), name="readers")
         self._run_until_stop(self._stop_without_files(log.directory), name="files")
-        self._run_until_stop(scrub(log), name="scrub")  # rereads both databases to find corruption
+        self._run_until_stop(scrub(log, node.read_decided), name="scrub")  # rereads both databases to find corruption
 
     async def _stop_without_files(self, directory: DataDirectory) -> None:
         """Fail once another program has deleted a file that the node needs. The log also checks at each write."""
@@ -708,6 +708,7 @@ class Server(PeerHandler):
         if self._node_task is not None:
             self._started_node().stop()
             await asyncio.wait([self._node_task])
+            self._started_node().wait_for_disk_threads()
 
     def _grace_s(self, grace_s: float) -> float:
         return 0.0 if self._crashing else grace_s

@@ -87,6 +87,11 @@ def run_cluster(
         cluster.stop()
 
 
+def server_with_prelude(prelude: str) -> tuple[str, ...]:
+    """Return a command that runs the Python code `prelude` and then `kv-server`."""
+    return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
+
+
 def connect(cluster: LocalCluster, *node_ids: int, pipelined: bool = True) -> Client:
     """Return a client for the given nodes (default: all). A pipelined client uses one stream, not unary RPCs."""
     return Client([cluster.endpoint(i) for i in node_ids or cluster.node_ids], timeout=WAIT_S, pipelined=pipelined)

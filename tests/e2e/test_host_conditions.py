@@ -1,21 +1,15 @@
 """Real nodes with few file descriptors."""
 
 import socket
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import connect, read_output, run_cluster
+from tests.e2e.clusters import connect, read_output, run_cluster, server_with_prelude
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
-
-
-def server_with_prelude(prelude: str) -> tuple[str, ...]:
-    """Return a command that runs the Python code `prelude` and then `kv-server`."""
-    return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
 
 
 def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from tests.e2e.clusters import (
     read_output,
     retry,
     run_cluster,
+    server_with_prelude,
     status_of,
     wait_for_output,
 )
@@ -97,6 +98,39 @@ def test_stalled_follower_keeps_leases_under_heavy_writes(cluster: LocalCluster,
             for _ in moments_of_stall(disk, cluster.node_dir(follower) / files):
                 check_answers_without_disk(cluster, follower, client)
         assert retry(get_value, client, "held") == b"yes"
+
+
+def test_scrub_does_not_use_the_log_during_a_sync(tmp_path: Path, disk: FailingDisk) -> None:
+    """Its read would wait for a checkpoint of the log, or make that fail with "database table is locked"."""
+    command = server_with_prelude(
+        "from kvstore.recovery import integrity as i\n"
+        "i._SCRUB_INTERVAL_S, i._SCRUB_CPU_SHARE, i._LOG_READ_PAUSE_S = 0.05, 0.5, 0.005"
+    )
+    with run_cluster(tmp_path / "cluster", server_command=command, environment=disk.environment) as cluster:
+        follower, other = followers_of(cluster)
+        with connect(cluster, follower) as client, connect(cluster, other) as writer:
+            client.put("held", "yes")
+            with writing(writer, value_bytes=LARGE):
+                for _ in moments_of_stall(disk, cluster.node_dir(follower) / "acceptor.db"):
+                    check_answers_without_disk(cluster, follower, client)
+        assert all(map(cluster.is_alive, cluster.node_ids))
+
+
+def test_fatal_error_ends_the_process_while_a_checkpoint_is_stalled(tmp_path: Path, disk: FailingDisk) -> None:
+    # The next sync of the log notices the deleted file. The periodic check would end the process by another path.
+    command = server_with_prelude("from kvstore.server import server; server._FILE_CHECK_S = 1e6")
+    options = {"server_command": command, "flags": SHORT_ELECTION_TIMEOUT, "environment": disk.environment}
+    with run_cluster(tmp_path / "cluster", **options) as cluster:
+        follower, other = followers_of(cluster)
+        with connect(cluster, other) as writer:
+            disk.fail(f"stall {cluster.node_dir(follower)}/state.db")
+            for _ in range(20):  # enough for a checkpoint, but not to fill the backlog
+                retry(writer.put, "load", bytes(LARGE))
+            wait_for_output(cluster, follower, "the disk has stalled")
+            (cluster.node_dir(follower) / "acceptor.db").unlink()
+            with writing(writer, value_bytes=SMALL):
+                wait_for_output(cluster, follower, "storage failure; exiting")
+        block_until(lambda: not cluster.is_alive(follower))
 
 
 def test_writes_do_not_wait_for_the_disk_of_the_leader(tmp_path: Path, disk: FailingDisk) -> None:

@@ -5,6 +5,7 @@ import os
 import resource
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -72,5 +73,5 @@ def test_missing_database_is_corruption(tmp_path: Path) -> None:
     """The background check (scrub) expects `state.db` in the directory of the acceptor log."""
     acceptor_log = open_sqlite_acceptor_log(tmp_path / "data")
     with pytest.raises(StateCorrupt, match="unable to open"):
-        asyncio.run(integrity.scrub(acceptor_log))
+        asyncio.run(integrity.scrub(acceptor_log, AsyncMock()))
     acceptor_log.close()

@@ -103,7 +103,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
             await server.stop()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(server_module, "scrub", lambda _log: asyncio.sleep(0))
+        patch.setattr(server_module, "scrub", lambda *_: asyncio.sleep(0))
         asyncio.run(fill())
     return config
 
@@ -111,7 +111,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
 @pytest.fixture
 def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerConfig:
     """Return a copy of the template. The scrub is off, so that only the test's own reads find corruption."""
-    monkeypatch.setattr(server_module, "scrub", lambda _log: asyncio.sleep(0))
+    monkeypatch.setattr(server_module, "scrub", lambda *_: asyncio.sleep(0))
     port = free_base_port(nodes=1)
     client, peer = (Address("127.0.0.1", number) for number in (port, port + 1))
     return replace(

@@ -135,10 +135,6 @@ test-versions: setup ## Test the wheel with the oldest and the newest Python and
 test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (several hours)
 	$(BIN)/pytest -m soak $(ARGS)
 
-.PHONY: test-celery
-test-celery: setup ## Run kombu's and Celery's own integration tests on kvstore; needs redis-server (40 minutes)
-	$(BIN)/python -m tests.celery.upstream $(ARGS)
-
 # With --fired-min, the check also fails if some kind of fault was injected too rarely.
 .PHONY: sim
 sim: setup ## Simulate 5,000 seeds and every five-node topology, and search the states of the core

@@ -59,8 +59,6 @@ def test_client_distribution_agrees_with_the_full_one() -> None:
 def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
     modules = set()
     for path in Path(kvclient.__file__).parent.rglob("*.py"):
-        if path.parent.name == "celery":  # an extra
-            continue
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Import):
                 modules |= {alias.name for alias in node.names}

@@ -40,7 +40,6 @@ _DATA_END: Final = PREFIX + b"data0"
 _SESSION: Final = "/kvstore.session.v1.Session/Stream"
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 _EMPTY_COMPARES: Final = b"\x0a\x00" * 780_000  # a `TxnRequest`
-_QUEUE: Final = PREFIX + b"queue"
 _ELECTION: Final = PREFIX + b"election"
 _LARGE_BYTES: Final = 1_400_000
 _RECONNECT_S: Final = 0.01
@@ -93,7 +92,7 @@ class RawFlood:
     setup: Callable[[], list[tuple[str, Any]]] = list
 
     def prepare(self, target: Target, count: Callable[[int], None]) -> list[Awaitable[None]]:
-        """Return one endless job per connection."""
+        """Return one endless coroutine per connection."""
         data = self.build(target)
         protocol = "h2" if data.startswith(frames.PREFACE) else "http/1.1"
         tls = target.tls(protocol) if self.uses_tls and self.port != "metrics" else None
@@ -129,7 +128,7 @@ class CallFlood:
     watches: int = 0
 
     def prepare(self, target: Target, count: Callable[[int], None]) -> list[Awaitable[None]]:
-        """Return one endless job per connection."""
+        """Return one endless coroutine per connection."""
 
         async def repeat(channel: Channel) -> None:
             while True:
@@ -246,16 +245,6 @@ def _json_txn(headers: inputs.Headers) -> bytes:
 def _unread_txns(target: Target, *writes: rpc.RequestOp) -> bytes:
     request = rpc.TxnRequest(success=[*_LARGE_READS, *writes])
     return calls(100, header_block("KV/Txn", target.login), message(request.SerializeToString()))
-
-
-def _add_large_job() -> list[tuple[str, Any]]:
-    return [("KV/Txn", rpc.TxnRequest(success=[{"request_queue": {"name": _QUEUE, "value": bytes(_LARGE_BYTES)}}]))]
-
-
-def _unread_takes(target: Target) -> bytes:
-    take = rpc.QueueOp(action=rpc.QueueOp.TAKE, name=_QUEUE, token=1, duration_ms=3_600_000, attempts_max=1000)
-    request = rpc.TxnRequest(success=[{"request_queue": take}] * 10)
-    return calls(96, header_block("KV/Txn", target.login), message(request.SerializeToString()))
 
 
 def _unread_small_writes(target: Target) -> bytes:
@@ -439,13 +428,6 @@ MORE_FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
     "user-session-txns": RawFlood("Session batches of 390,000 compares", _session_txns, hold_s=2),
     "unread-session": RawFlood("Session reads that are never read", _unread_session, hold_s=60, reads=False),
     "many-watches": RawFlood("20,000 watches of the history per stream", _many_watches, connections=4, hold_s=60),
-    "unread-takes": RawFlood(
-        "Transactions that take a job of 1.4 MB ten times and are never read",
-        _unread_takes,
-        hold_s=60,
-        reads=False,
-        setup=_add_large_job,
-    ),
     "unread-small-writes": RawFlood(
         "32,000 writes that return 15 kB and are never read",
         _unread_small_writes,
@@ -481,9 +463,9 @@ async def _flood(name: str, target: Target) -> None:
         for method, request in writes:
             await channel.call(method, request)
         transport.close()
-    jobs = flood.prepare(target, count)
+    senders = flood.prepare(target, count)
     stopped = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
-    done, _ = await asyncio.wait([stopped, *map(asyncio.ensure_future, jobs)], return_when=asyncio.FIRST_COMPLETED)
+    done, _ = await asyncio.wait([stopped, *map(asyncio.ensure_future, senders)], return_when=asyncio.FIRST_COMPLETED)
     for task in done:
         task.result()
     print(sum(counts), flush=True)

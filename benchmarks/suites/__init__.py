@@ -5,7 +5,6 @@ from typing import Final
 from benchmarks.suites import (
     api,
     archive,
-    celery,
     compare,
     connections,
     embedded,
@@ -24,7 +23,6 @@ SUITES: Final = (
     connections.SUITE,
     zones.SUITE,
     embedded.SUITE,
-    celery.SUITE,
     keys.SUITE,
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,

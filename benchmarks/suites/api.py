@@ -1,16 +1,12 @@
-"""Benchmarks of leases, MVCC compaction and queues."""
+"""Benchmarks of leases and MVCC compaction."""
 
 import asyncio
-import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Iterator
 from typing import Any, Final
 
 import grpc.aio
-import psutil
-from kvclient import Client, KvError
+from kvclient import Client
 from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks import BenchmarkError, Json
@@ -143,90 +139,11 @@ def _summarize_compaction(data: Json) -> Iterator[Row]:
     yield Row(f"Physical compaction, requested {data['load_s']:.0f} s later", f"{data['physical_s']:.1f} s")
 
 
-def _calls_per_second(call: Callable[[], object], *, threads: int, seconds: float) -> float:
-    start = time.monotonic()
-
-    def repeat(_: int) -> int:
-        calls = 0
-        while not calls or time.monotonic() < start + seconds:
-            call()
-            calls += 1
-        return calls
-
-    with ThreadPoolExecutor(threads) as pool:
-        return sum(pool.map(repeat, range(threads))) / (time.monotonic() - start)
-
-
-def _measure_queue(harness: Harness) -> Json:
-    """Let 32 workers each add and finish jobs, in a short queue and in a long one."""
-    client = harness.enter_context(Client(harness.start_cluster().endpoints_leader_first(), timeout=60))
-    backlog = harness.settings.large_key_count // 10  # 100,000 in a full run
-    for _ in range(0, backlog, 100):  # far faster than `put`
-        client.txn().then(*[client.queue("long").enqueue("job")] * 100).commit()
-
-    def rate(name: str) -> float:
-        queue = client.queue(name)
-
-        def work() -> None:
-            queue.put("job")
-            queue.get().finish()
-
-        return _calls_per_second(work, threads=32, seconds=harness.settings.seconds)
-
-    puts = _calls_per_second(lambda: client.put("key", "job"), threads=32, seconds=harness.settings.seconds)
-    return {"backlog": backlog, "puts": puts, "short": rate("short"), "long": rate("long")}
-
-
-def _summarize_queue(data: Json) -> Iterator[Row]:
-    ratio = data["long"] / data["short"]
-    result = f"{data['long']:,.0f} jobs/s, {ratio:.2f}× the rate when short"
-    yield Row(f"Queue of {data['backlog']:,} jobs with 32 workers", result, target="≥ 0.5×", meets_target=ratio >= 0.5)
-    ratio = data["short"] / data["puts"]
-    result = f"{data['short']:,.0f} jobs/s, {ratio:.2f}× the rate of puts"
-    yield Row("32 threads that put, take and finish jobs", result)
-
-
-def _measure_idle_workers(harness: Harness) -> Json:
-    """Add one job at a time for workers that each have a client, and count the CPU time of all processes."""
-    endpoints, done = harness.start_cluster().endpoints_leader_first(), threading.Semaphore(0)
-    processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
-
-    def work(client: Client, name: str) -> None:
-        queue = client.queue(name)
-        with suppress(KvError):  # the client was closed
-            while True:
-                queue.get().finish()
-                done.release()
-
-    def cpu_ms_per_job(workers: int) -> float:
-        with ThreadPoolExecutor(workers) as pool, ExitStack() as clients:
-            for _ in range(workers):
-                pool.submit(work, clients.enter_context(Client(endpoints, timeout=60)), f"idle{workers}")
-            queue = clients.enter_context(Client(endpoints, timeout=60)).queue(f"idle{workers}")
-            for jobs in (2 * workers, max(10, int(50 * harness.settings.seconds))):  # the first round warms up
-                start_s = sum(sum(process.cpu_times()[:2]) for process in processes)
-                for _ in range(jobs):
-                    queue.put("job")
-                    if not done.acquire(timeout=60):
-                        raise BenchmarkError("no worker finished the job")
-            return 1000 * (sum(sum(process.cpu_times()[:2]) for process in processes) - start_s) / jobs
-
-    return {"one_ms": cpu_ms_per_job(1), "sixteen_ms": cpu_ms_per_job(16)}
-
-
-def _summarize_idle_workers(data: Json) -> Iterator[Row]:
-    ratio = data["sixteen_ms"] / data["one_ms"]
-    result = f"{data['sixteen_ms']:.1f} ms, {ratio:.2f}× that with one"
-    yield Row("CPU time per job with 16 idle workers", result, target="≤ 1.5×", meets_target=ratio <= 1.5)
-
-
 SUITE: Final = Suite(
     "api",
-    "Measure leases, compaction and queues.",
+    "Measure leases and compaction.",
     {
         "leases": Benchmark(_measure_leases, _summarize_leases),
         "compaction": Benchmark(_measure_compaction, _summarize_compaction),
-        "queue": Benchmark(_measure_queue, _summarize_queue, takes_baseline=False),
-        "idle-workers": Benchmark(_measure_idle_workers, _summarize_idle_workers, takes_baseline=False),
     },
 )

@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from functools import lru_cache, partial
+from functools import partial
 from itertools import count
 from multiprocessing.synchronize import Event
 from pathlib import Path
@@ -31,7 +31,7 @@ _VALUE: Final = bytes(256)
 _TTL_S: Final = 600  # nothing expires during a run
 
 
-def start_redis(harness: Harness, directory: Path) -> Any:
+def _start_redis(harness: Harness, directory: Path) -> Any:
     """Start Redis on a Unix socket, and return a client that waits for it."""
     from redis import Redis, backoff, retry  # noqa: PLC0415 - the other suites run without it
 
@@ -58,7 +58,7 @@ def _time_calls(operation: Operation, client: object, settings: Settings) -> Jso
 def _compare(label: str, *, ours: Operation, theirs: Operation, target_ratio_max: float | None = None) -> Benchmark:
     def measure(harness: Harness) -> Json:
         directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
-        store, redis = harness.enter_context(kvstore.open(directory / "store")), start_redis(harness, directory)
+        store, redis = harness.enter_context(kvstore.open(directory / "store")), _start_redis(harness, directory)
         store.put(_KEY, _VALUE)
         redis.set(_KEY, _VALUE)
         timed = partial(_time_calls, settings=harness.settings)
@@ -73,22 +73,6 @@ def _compare(label: str, *, ours: Operation, theirs: Operation, target_ratio_max
 def _lock_and_unlock(client: Any) -> None:
     with client.lock("lock", _TTL_S):
         pass
-
-
-@lru_cache(maxsize=1)
-def _queue_of(store: Any) -> Any:
-    return store.queue("jobs")
-
-
-def _run_job(store: Any) -> None:
-    _queue_of(store).put(_VALUE)
-    _queue_of(store).get().finish()
-
-
-def _run_redis_job(redis: Any) -> None:
-    """Use the reliable queue of Redis's manual, in which a job is on a second list while it runs."""
-    redis.rpush("jobs", _VALUE)
-    redis.lrem("taken", 1, redis.blmove("jobs", "taken", 0))
 
 
 # Gets
@@ -158,7 +142,7 @@ def _time_gets(name: str, directory: Path, keys: Sequence[str], settings: Settin
 
 def _measure_gets(harness: Harness) -> Json:
     directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
-    start_redis(harness, directory)
+    _start_redis(harness, directory)
     keys = [f"key/{number}" for number in range(harness.settings.listed_keys)]
     for name in _GET_STORES:
         harness.show_progress(f"writing {len(keys):,} keys to {name}")
@@ -279,9 +263,6 @@ SUITE: Final = Suite(
         ),
         "embedded-lock": _compare(
             "Lock and unlock", ours=_lock_and_unlock, theirs=_lock_and_unlock, target_ratio_max=4
-        ),
-        "embedded-job": _compare(
-            "Put, take and finish a job", ours=_run_job, theirs=_run_redis_job, target_ratio_max=4
         ),
     },
 )

@@ -61,7 +61,6 @@ from kvclient.recipes.group import AsyncGroup
 from kvclient.recipes.locks import AsyncElection, AsyncLock
 from kvclient.recipes.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, StopSignal
 
 __all__ = ["AsyncClient", "AsyncNamespace", "AsyncTransaction"]
 
@@ -263,7 +262,7 @@ class AsyncClient(Generic[V]):
         await self.close()
 
     async def close(self) -> None:
-        """Release the jobs that are held, close all connections and fail the pending calls."""
+        """Close all connections and fail the pending calls."""
         await self._connections.close()
 
     # Reads
@@ -833,113 +832,6 @@ class AsyncClient(Generic[V]):
         return AsyncGroup(
             self._connections, name, ttl_s=to_lease_ttl_s(ttl), namespace=self.prefix, values=self._values
         )
-
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: None = None,
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> AsyncQueue[V]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Codec[W],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> AsyncQueue[W]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Literal["bytes"],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> AsyncQueue[bytes]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Literal["text"],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> AsyncQueue[str]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Literal["json"],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> AsyncQueue[Any]: ...
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Codec[Any] | str | None = None,
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> AsyncQueue[Any]:
-        """Create a handle for a job queue. Against etcd, using it raises `Unsupported`.
-
-        `attempts`, `backoff` and `time_limit` are stored with the jobs that this handle adds. For a job that was added
-        without one of them, that of the worker's handle applies.
-
-        Args:
-            name: The non-empty name. Keys under `name/` are reserved for the queue.
-            ttl: Seconds until the job of a worker that has died returns to the queue, at least 1.
-            values: The format of jobs: a `Codec`, `"bytes"`, `"text"` or `"json"`; by default this client's.
-            attempts: How often a job is tried before it is set aside as failed; 5 by default.
-            backoff: Seconds from a job's first failure to its next attempt, 10 by default. It doubles, up to an hour.
-            time_limit: Seconds after which a job returns to the queue although its worker is alive.
-        """
-        codec = check_codec(values or self._values)
-        return AsyncQueue(
-            self._connections,
-            self._dispatcher,
-            name,
-            partial(TransactionBuilder, self.prefix, self._values),
-            values=codec,
-            ttl=ttl,
-            attempts=attempts,
-            backoff=backoff,
-            time_limit=time_limit,
-        )
-
-    def get_job(
-        self, queues: Sequence[AsyncQueue[W]], *, timeout: Duration | None = None, stop: StopSignal | None = None
-    ) -> AsyncJob[W]:
-        """Do the same as `Queue.get` on the first of up to 256 queues that has a waiting job.
-
-        Args:
-            queues: Handles from this client, in order of preference. Reusing them saves a read per job.
-        """
-        if (
-            not isinstance(queues, Sequence)
-            or not queues
-            or any(getattr(queue, "_connections", None) is not self._connections for queue in queues)
-        ):
-            raise ValueError("queues must be a list of one or more results of this client's `queue`")
-        return AsyncJob(queues, timeout=timeout, stop=stop)
 
     # Cluster
 

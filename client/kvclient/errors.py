@@ -165,14 +165,6 @@ class NotAcquired(KvError):
     """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead."""
 
 
-class JobLost(RequestRejected):
-    """A job has gone to another worker, after its TTL or time limit, or was removed."""
-
-
-class QueueEmpty(KvError):
-    """No job became available within the `timeout` of `Queue.get`."""
-
-
 class ClientClosed(KvError):
     """The client was closed before the call finished. An in-flight write raises `UnknownOutcome` instead."""
 

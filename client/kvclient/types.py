@@ -15,12 +15,10 @@ from kvclient.blocking.recipes import (
     Group,
     GroupMember,
     GroupWatch,
-    Job,
     LeaderObserver,
     Leadership,
     Lock,
     Mirror,
-    Queue,
     ReadWriteLock,
     Semaphore,
 )
@@ -46,9 +44,7 @@ from kvclient.options import ClientOptions
 from kvclient.recipes.group import AsyncGroup, AsyncGroupMember, AsyncGroupWatch
 from kvclient.recipes.locks import AsyncElection, AsyncLeaderObserver, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncMirror, MirrorSnapshot
-from kvclient.recipes.schedules import Schedule
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, JobInfo, QueueStats, StopSignal
 
 __all__ = [
     "Alarm",
@@ -58,7 +54,6 @@ __all__ = [
     "AsyncGroup",
     "AsyncGroupMember",
     "AsyncGroupWatch",
-    "AsyncJob",
     "AsyncLeaderObserver",
     "AsyncLeadership",
     "AsyncLease",
@@ -66,7 +61,6 @@ __all__ = [
     "AsyncMaintenance",
     "AsyncMirror",
     "AsyncNamespace",
-    "AsyncQueue",
     "AsyncReadWriteLock",
     "AsyncSemaphore",
     "AsyncTransaction",
@@ -90,8 +84,6 @@ __all__ = [
     "Group",
     "GroupMember",
     "GroupWatch",
-    "Job",
-    "JobInfo",
     "KeyValue",
     "LeaderObserver",
     "Leadership",
@@ -108,15 +100,11 @@ __all__ = [
     "Permission",
     "PrefixUsage",
     "PutResult",
-    "Queue",
-    "QueueStats",
     "RangeOptions",
     "RangeResult",
     "ReadWriteLock",
     "Rollback",
-    "Schedule",
     "Semaphore",
-    "StopSignal",
     "Transaction",
     "TxnResult",
     "Watch",

@@ -54,8 +54,6 @@ nav:
           - guides/watches.md
           - guides/locks.md
           - guides/embedding.md
-          - guides/queues.md
-          - guides/celery.md
           - guides/undo.md
           - guides/testing-applications.md
           - guides/etcd-tools.md

@@ -19,7 +19,6 @@ from kvclient import (
     Get,
     NotAcquired,
     Put,
-    QueueEmpty,
     UndecodableValue,
 )
 
@@ -109,7 +108,6 @@ def test_negative_wait_is_an_error(kv):
             partial(kv.group("g").wait_for, 1),
             partial(mirror.wait_for, 1),
             kv.lock("l").acquire,
-            kv.queue("q").get,
             watch.next,
             lease.wait_until_lost,
         ):
@@ -240,7 +238,7 @@ def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
         partial(Put, "k", ""),
         partial(kv.incr, "n"),
     )
-    named = (partial(create, "name") for create in (kv.lock, kv.rwlock, kv.election, kv.group, kv.queue))
+    named = (partial(create, "name") for create in (kv.lock, kv.rwlock, kv.election, kv.group))
     leases = (kv.lease, kv.grant_lease, partial(kv.semaphore, "name", 1), *named)
     for call, ttl in (*product(writes + leases, (0, timedelta())), *product(leases, [None])):
         with pytest.raises(ValueError, match="ttl must be a positive"):
@@ -252,20 +250,11 @@ def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
 
 
 def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
-    with pytest.raises(QueueEmpty):
-        kv.queue("q").get(timeout=0)
     with pytest.raises(DeadlineExceeded, match="0 of 1 members"):
         kv.group("g").wait_for(1, timeout=0)
     assert kv.group("g").wait_for(0, timeout=0) == {}
     revision, mirror = kv.put("k", "").revision, kv.mirror("")
     assert [mirror.wait_for(revision, timeout=0), mirror.wait_for(2**62, timeout=0)] == [True, False]
-
-
-@pytest.mark.parametrize("key", ["q/due/0", "q/due/000000000000000/17", "q/taken/0/0000000000000000017"])
-def test_data_among_the_jobs_of_a_queue_is_an_error(kv, key):
-    kv.put(key, "")
-    with pytest.raises(FailedPrecondition, match=f"{key}' is not a job"):
-        kv.queue("q").get(timeout=0)
 
 
 @pytest.mark.parametrize("ttl", [None, 60])

@@ -7,7 +7,6 @@ import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
-from unittest.mock import AsyncMock, create_autospec
 
 import kvclient
 import pytest
@@ -71,9 +70,8 @@ BLOCKS = {
     "Lease": Block(lambda client: client.lease(600)),
     "Leadership": Block(lambda client: client.election("e", 600).campaign("me", timeout=0)),
     "GroupMember": Block(lambda client: client.group("g", 600).join()),
-    "Job": Block(lambda client: client.queue("q", 600).get(timeout=0)),
     "Watch": Block(lambda client: client.watch("k")),
-    "Mirror": Block(lambda client: client.mirror("q/")),
+    "Mirror": Block(lambda client: client.mirror("config/")),
     "Lock": Block(lambda client: client.lock("l", 600), waits_for_with=True),
     "Semaphore": Block(lambda client: client.semaphore("s", 1, 600), waits_for_with=True),
 }
@@ -97,7 +95,7 @@ def test_every_context_manager_is_listed():
 
 @pytest.mark.parametrize("name", BLOCKS)
 def test_blocking_object_is_in_effect_or_has_no_truth_value(blocking_client, name):
-    blocking_client.queue("q").put("job")
+    blocking_client.put("config/level", "info")  # an empty mirror is false
     thing = BLOCKS[name].create(blocking_client)
     assert type(thing) is CLASSES[name]
     if BLOCKS[name].waits_for_with:
@@ -116,7 +114,7 @@ def test_blocking_object_is_in_effect_or_has_no_truth_value(blocking_client, nam
 @pytest.mark.parametrize("name", BLOCKS)
 async def test_asyncio_object_is_in_effect_or_has_no_truth_value(virtual_cluster, name):
     client = virtual_cluster.client()
-    await client.queue("q").put("job")
+    await client.put("config/level", "info")
     thing = BLOCKS[name].create(client)
     assert type(thing) is CLASSES[f"Async{name}"]
     assert_not_in_effect(thing)
@@ -156,14 +154,6 @@ async def test_block_does_not_run_on_a_lease_that_was_lost_before_it(virtual_clu
         assert holder.is_held
 
 
-def test_block_does_not_run_on_a_job_that_has_ended(client):
-    client.queue("q").put("job")
-    job = client.queue("q").get()
-    job.release()
-    with pytest.raises(RuntimeError, match="already ended"), job:
-        pytest.fail("another worker may have the job")
-
-
 def test_watch_without_with_misses_nothing(client):
     watch = client.watch("k")
     client.put("k", "v")
@@ -195,22 +185,11 @@ async def test_asyncio_watch_is_read_at_once_or_must_be_started(virtual_cluster)
         (lambda client: client.group("g").join(), "never awaited"),
         (lambda client: client.txn().then(Put("k", "v")), r"commit\(\)"),
         (lambda client: client.txn().otherwise(Put("k", "v")), r"commit\(\)"),
-        (lambda client: client.queue("q").enqueue("job"), r"put\(\)"),
     ],
 )
 def test_call_that_did_nothing_warns(forget, advice):
     with pytest.warns(RuntimeWarning, match=advice):
         forget(AsyncClient("127.0.0.1:1"))
-
-
-def test_asyncio_queue_has_no_truth_value():
-    with pytest.raises(TypeError, match="size"):
-        bool(AsyncClient("127.0.0.1:1").queue("q"))
-
-
-def test_mock_of_an_asyncio_job_can_be_awaited():
-    job = create_autospec(types.AsyncJob, instance=True)
-    assert all(isinstance(method, AsyncMock) for method in (job.finish, job.fail, job.release))
 
 
 # Values

@@ -41,10 +41,10 @@ def programs(tmp_path) -> list[Path]:
     """Write one program per page, and the application that asserts types."""
     for page in PAGES:
         blocks = [code for language, code in page.blocks if language == "python"]
-        if blocks and page.path.parent.name != "internals" and page.path.stem != "celery":  # Celery has no types
+        if blocks and page.path.parent.name != "internals":
             (tmp_path / f"page_{page.path.stem.replace('-', '_')}.py").write_text("\n".join(blocks))
     (tmp_path / "application.py").write_text(Path(__file__).with_name("typed_application.py").read_text())
-    assert (tmp_path / "page_queues.py").exists()
+    assert (tmp_path / "page_locks.py").exists()
     return sorted(tmp_path.glob("*.py"))
 
 

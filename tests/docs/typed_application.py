@@ -3,7 +3,7 @@
 from typing import Any, assert_type
 
 from kvclient import DELETE, JSON, TEXT, AsyncClient, Client, Codec, Compare, Increment, Put
-from kvclient.types import AsyncQueue, Job, KeyValue, Leadership, Lease, Mirror, Namespace, Queue, Watch
+from kvclient.types import KeyValue, Leadership, Lease, Mirror, Namespace, Watch
 
 import kvstore
 
@@ -38,7 +38,6 @@ def use_bytes(client: Client) -> None:
     assert_type(client.get("a", revision="15m"), KeyValue[bytes] | None)
     assert_type(client.namespace("a/"), Namespace[bytes])
     assert_type(client.namespace("a/", values=JSON), Namespace[Any])
-    assert_type(client.queue("q", values="json"), Queue[Any])
     assert_type(client.election("e").campaign("me"), Leadership)
     assert_type(client.lease(), Lease)
     client.txn().when(Compare.absent("a")).then(Put("a", "text"), Put("b", b"bytes"), Increment("n")).commit()
@@ -52,7 +51,6 @@ def use_numbers(client: Client[int]) -> None:
     assert_type(client.mirror("")["k"], int)
     assert_type(client.group("g").members(), dict[str, int])
     assert_type(next(client.group("g").watch()), dict[str, int])
-    assert_type(client.queue("q").get(), Job[int])
     assert_type(next(client.scan("")).value, int)
     assert_type(client.update("n", lambda number: number - 1 if number else DELETE), int | None)
     client.update("n", lambda _: None)  # type: ignore[arg-type, return-value]
@@ -63,9 +61,8 @@ def use_json() -> None:
     with Client.from_env(values=JSON) as client:
         client.txn().then(Put("k", {"a": 1})).commit()
         client.update("tags", lambda tags: [*(tags or []), "b"])
-        with client.mirror("") as mirror, client.queue("q").get() as job:
-            print(mirror["k"]["a"], job.value["a"])
-            job.finish(Put("k", [1]))
+        with client.mirror("") as mirror:
+            print(mirror["k"]["a"])
 
 
 async def use_asyncio() -> None:
@@ -73,8 +70,6 @@ async def use_asyncio() -> None:
     assert_type(AsyncClient.from_env(), AsyncClient[bytes])
     assert_type(AsyncClient.from_url(URL, values=TEXT), AsyncClient[str])
     async with kvstore.open_async("data", values=NUMBERS) as client:
-        assert_type(client.queue("q"), AsyncQueue[int])
-        assert_type((await client.queue("q").get()).value, int)
         assert_type((await client.mirror(""))["k"], int)
         assert_type(await client.group("g").members(), dict[str, int])
         async for event in client.watch("k"):

@@ -124,7 +124,6 @@ def use_every_service(client: Client, directory: Path) -> None:
             client.put(f"key{number}", bytes(100_000), lease=lease.lease_id)
         watch.next(timeout=WAIT_S)
         client.get("key", prefix=True)
-    client.queue("jobs").put("job")
     client.maintenance.compact(client.put("last", "").revision, physical=True)
     client.maintenance.hash_kv(timeout=5)
     client.maintenance.usage()

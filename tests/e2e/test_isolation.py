@@ -29,7 +29,7 @@ SLOW_WRITES = {"unread-writes", "large-txns"}  # heartbeats wait for their longe
 # Parsing and memory before login; then a user's writes, long reads, shared work, and unread responses and events.
 ONE_OF_EACH_KIND = ("tiny-chunks", "unfinished-calls", "puts", "ranges", "watches", "unread-ranges", "unread-watches")
 # Responses whose size the request does not show, and streams that keep state.
-HARD_TO_CHARGE = ("unread-takes", "observers")
+HARD_TO_CHARGE = ("unread-writes", "observers")
 
 
 @contextmanager

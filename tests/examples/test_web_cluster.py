@@ -8,7 +8,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from http.client import HTTPException
-from itertools import pairwise
 from pathlib import Path
 
 import psutil
@@ -16,7 +15,7 @@ import pytest
 from kvclient import TEXT, Client
 
 from examples import web_cluster
-from examples.web_cluster import ACCEPTED, REPORT_EVERY_S, Shop
+from examples.web_cluster import ACCEPTED, Shop
 from kvstore.net.ports import free_base_port
 from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S, block_until
@@ -54,7 +53,7 @@ class Copy:
         """Return the body of a successful response, or None."""
         with suppress(OSError, HTTPException, json.JSONDecodeError):  # killed in the middle of its response
             status, _, text = fetch_status_and_body(self.url + path, body).partition(" ")
-            if status in {"200", "202"}:
+            if status == "200":
                 return json.loads(text)
         return None
 
@@ -64,14 +63,6 @@ def restart(copies: list[Copy]) -> None:
         copy.start()
     for copy in copies:
         copy.wait_serving()
-
-
-def check_one_timer_per_period(timers: list) -> None:
-    for fired, following in pairwise(timers):
-        due_ms, next_ms = (int(timer.key.split(b"/")[2]) for timer in (fired, following))
-        assert next_ms > due_ms, "a period gave two jobs"
-        assert (next_ms - due_ms) % (1000 * REPORT_EVERY_S) == 0, "a restart moved the schedule"
-        assert next_ms / 1000 - following.time.timestamp() < 1.5 * REPORT_EVERY_S, "a future period was skipped"
 
 
 @pytest.mark.slow
@@ -116,23 +107,15 @@ def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path
         for each in customers:
             each.result()
         with Client(f"127.0.0.1:{base_port}", timeout=WAIT_S) as client:
-            block_until(lambda: client.get("reports"))
-            idle = []
-            # Look at one revision without jobs, since the schedule keeps adding them.
-            block_until(lambda: idle.append(client.get("jobs/values/", prefix=True)) or not idle[-1])
-            revision = idle[-1].revision
-            orders = {kv.key.decode(): (kv.value, kv.version) for kv in client.get(ACCEPTED, prefix=True)}
-            assert orders == {ACCEPTED + order: (b"shipped", 2) for order in accepted}
-            timers = [c for c in client.history("jobs/periods/", prefix=True) if c.kv and c.revision <= revision]
-            assert int(client.get("reports", revision=revision).value) == len(timers) - 1
-        check_one_timer_per_period(timers)
+            versions = {kv.key.decode(): kv.version for kv in client.get(ACCEPTED, prefix=True)}
+            assert versions == {ACCEPTED + order: 1 for order in accepted}
         for copy in copies:
             block_until(lambda copy=copy: copy.request("/"))
-            assert copy.request("/")["shipped"] == len(accepted)
+            assert copy.request("/")["orders"] == len(accepted)
 
 
 @pytest.mark.kv_cluster(nodes=1)
-def test_order_that_is_sent_to_several_copies_is_queued_once(kv_client: Client) -> None:
+def test_order_that_is_sent_to_several_copies_is_counted_once(kv_client: Client) -> None:
     shop = Shop(kv_client.namespace("", values=TEXT))
     with ThreadPoolExecutor(8) as pool:
-        assert sum(pool.map(shop.accept, [str(number // 4) for number in range(80)])) == len(shop.jobs) == 20
+        assert sum(pool.map(shop.accept, [str(number // 4) for number in range(80)])) == shop.count() == 20

@@ -12,14 +12,14 @@ from tests.virtual.cluster import VirtualCluster
 
 @pytest.mark.slow
 @pytest.mark.parametrize("retention", [None, "1h"])
-async def test_finished_jobs_do_not_fill_the_store(tmp_path, caplog, retention) -> None:
+async def test_deleted_keys_do_not_fill_the_store(tmp_path, caplog, retention) -> None:
     settings = {"auto_compaction_retention": retention} if retention else {}
     async with VirtualCluster(tmp_path, nodes=1, quota_backend_bytes=32 << 20, **settings) as cluster:
-        queue = cluster.client().queue("q")
+        client = cluster.client()
         with pytest.raises(ResourceExhausted) if retention else nullcontext():
             for _ in range(500):
-                await queue.put(bytes(100_000))
-                await (await queue.get()).finish()
+                await client.put("key", bytes(100_000))
+                await client.delete("key")
         assert (cluster.node(1).store.compacted_revision == 0) == bool(retention)
         metrics = await asyncio.to_thread(scrape, cluster.endpoint(1))
         assert (metrics("kvstore_early_compactions_total") == 0) == bool(retention)

@@ -3,7 +3,6 @@
 The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, which batches and deduplicates calls.
 """
 
-import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -12,14 +11,6 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
-from kvproto.queue_pb2 import (
-    QueueListRequest,
-    QueueListResponse,
-    QueueRequest,
-    QueueStatsResponse,
-    QueueWaitRequest,
-    QueueWaitResponse,
-)
 
 from kvclient.model.arguments import Duration, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, single_key, to_bytes
@@ -34,17 +25,7 @@ from kvclient.model.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.model.transaction import (
-    Compare,
-    Comparison,
-    Delete,
-    Get,
-    Increment,
-    Operation,
-    Put,
-    QueueOperation,
-    TransactionBuilder,
-)
+from kvclient.model.transaction import Compare, Comparison, Delete, Get, Increment, Operation, Put, TransactionBuilder
 from kvclient.model.values import Codec, encode_value
 
 T = TypeVar("T")
@@ -279,33 +260,13 @@ def compare_and_swap(key: Text, expected: Text | None, new: Text, ttl: Duration 
     return transaction(TransactionBuilder().when(comparison).then(Put(key, new, ttl=ttl)))
 
 
-def queue_step(step: rpc.QueueOp) -> Call[rpc.TxnResponse]:
-    request = rpc.TxnRequest()
-    request.success.add().request_queue.CopyFrom(step)
-    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, lambda response: response, is_read=False)
-
-
-def queue_stats(name: bytes) -> Call[QueueStatsResponse]:
-    method = "/kvstore.queue.v1.Queue/QueueStats"
-    return Call(method, QueueRequest(name=name), QueueStatsResponse, lambda response: response, is_read=True)
-
-
-def queue_list(request: QueueListRequest) -> Call[QueueListResponse]:
-    return Call("/kvstore.queue.v1.Queue/QueueList", request, QueueListResponse, lambda reply: reply, is_read=True)
-
-
-def queue_wait(names: list[bytes], wait_s: float) -> Call[QueueWaitResponse]:
-    request = QueueWaitRequest(names=names, wait_ms=math.ceil(wait_s * 1000))
-    return Call("/kvstore.queue.v1.Queue/QueueWait", request, QueueWaitResponse, lambda reply: reply, is_read=True)
-
-
 # Namespaces: key prefixes that are added to requests and removed from results
 
 
 def _add_namespace(items: list[_Keyed], namespace: bytes) -> list[_Keyed]:
     if not namespace:
         return items
-    return [it if isinstance(it, QueueOperation) else replace(it, key=namespace + to_bytes(it.key)) for it in items]
+    return [replace(item, key=namespace + to_bytes(item.key)) for item in items]
 
 
 def strip_namespace(kv: KeyValue, namespace: bytes) -> KeyValue:
@@ -353,8 +314,6 @@ def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operatio
         case Delete(key_range=key_range):
             request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
             return rpc.RequestOp(request_delete_range=request)
-        case QueueOperation(step):
-            return rpc.RequestOp(request_queue=step)
         case Increment(key, by):
             return rpc.RequestOp(request_increment=rpc.IncrementOp(key=to_bytes(key), delta=by))
         case _:
@@ -374,8 +333,6 @@ def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationRes
             return _parse_range(response.response_range, namespace)
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
-        case "response_queue":
-            return response.response_queue.job_id
         case "response_increment":
             return response.response_increment.value
         case kind:

@@ -63,8 +63,6 @@ class ConnectionManager:
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self.contended_keys: dict[bytes, Contention] = {}
-        self.schedulers: dict[bytes, asyncio.Task[None]] = {}  # by the name of their queue
-        self.claims: Any = None  # the `kvclient.recipes.worker.Claims`, once a queue is used
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
@@ -338,15 +336,8 @@ class ConnectionManager:
         return task in self._tasks
 
     async def close(self) -> None:
-        """Release the jobs, cancel background tasks, fail pending calls and close all connections."""
+        """Cancel background tasks, fail pending calls and close all connections."""
         self._check_loop()
-        try:
-            if self.claims is not None:
-                await self.claims.release_all()
-        finally:
-            await self._close_connections()
-
-    async def _close_connections(self) -> None:
         self._closed = True
         for task in self._tasks:
             task.cancel()

@@ -35,7 +35,6 @@ INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error messa
 STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 UNKNOWN_OPERATION = "etcdserver: key not found"  # its other cause is `ignore_value`, which this client never sends
-JOB_LOST = "kvstore: the job has gone to another worker or was removed; nothing was changed"
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
@@ -45,7 +44,6 @@ SIZE_MESSAGE_PARTS = ("too many operations", "too large", "too expensive", "larg
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
 
 _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
-    JOB_LOST: errors.JobLost,
     COMPACTED: errors.Compacted,
     "etcdserver: mvcc: required revision is a future revision": errors.FutureRevision,
     **dict.fromkeys(STALE_TOKEN_MESSAGES, errors.Unauthenticated),
@@ -131,8 +129,8 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
 
 def to_error(failure: Failure) -> KvError:
     """Map a failure to an exception, without considering whether a write may have been applied."""
-    if failure.message == UNKNOWN_OPERATION or (failure.code is Code.UNIMPLEMENTED and ".Queue" in failure.message):
-        message = "queues and Increment need kvstore, and this server is etcd or an older release"
+    if failure.message == UNKNOWN_OPERATION:
+        message = "Increment needs kvstore, and this server is etcd or an older release"
         return errors.Unsupported(code=Code.UNIMPLEMENTED, message=message, endpoint=failure.endpoint)
     return failure.as_error(_specific_error_type(failure) or _error_type_by_code(failure))
 
@@ -224,7 +222,7 @@ def _is_rejection(failure: Failure) -> bool:
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)
-    return failure.code in _REJECTIONS or failure.message == JOB_LOST
+    return failure.code in _REJECTIONS
 
 
 def backoff_delay_s(rng: Random, retries: int) -> float:

@@ -43,7 +43,6 @@ Moment: TypeAlias = int | datetime | timedelta | str
 
 _PROGRESS_POLL_S: Final = 0.02
 _REVISION_MAX: Final = 2**63 - 1
-_JOB_KEY: Final = re.compile(rb"(?:^|/)(?:values|failed|(?:due|taken)/\d{15})/\d{19}$")
 _SERVICE: Final = "/kvstore.history.v1.History"
 _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10  # per request
@@ -321,13 +320,9 @@ class History(Generic[V]):
         except (InvalidArgument, ResourceExhausted) as error:
             if not any(text in error.message for text in SIZE_MESSAGE_PARTS):
                 raise
-            if any(_JOB_KEY.search(item.key) for item in plan.differences):
-                in_parts = "they include jobs, which are lost unless their whole queue is rolled back at once, so"
-            else:
-                in_parts = "roll back narrower prefixes, or"
             message = (
                 f"a rollback of {len(plan.differences)} keys ({call.request.ByteSize()} bytes) is too large to be "
-                f"atomic, so nothing was written ({error.message}); {in_parts} raise the "
+                f"atomic, so nothing was written ({error.message}); roll back narrower prefixes, or raise the "
                 "servers' --max-txn-ops and --max-request-bytes"
             )
             raise RollbackTooLarge(code=error.code, message=message, endpoint=error.endpoint) from None

@@ -4,7 +4,7 @@ Its methods are the coroutines of an `AsyncClient` whose dispatcher blocks while
 They therefore run on the caller's thread, and so does the application's code that they call, such as a codec.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from functools import partial
 from os import PathLike
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
@@ -16,7 +16,7 @@ from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.async_client import AsyncClient
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
-from kvclient.blocking.recipes import Election, Group, Job, Lock, Mirror, Queue, ReadWriteLock, Semaphore
+from kvclient.blocking.recipes import Election, Group, Lock, Mirror, ReadWriteLock, Semaphore
 from kvclient.model.arguments import Duration, LeaseRef
 from kvclient.model.keys import Text
 from kvclient.model.results import (
@@ -35,7 +35,6 @@ from kvclient.model.values import Codec, check_codec
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.recipes._update import Updater
 from kvclient.recipes.mirror import CHECK_INTERVAL_S
-from kvclient.recipes.work_queue import StopSignal
 
 W = TypeVar("W")
 
@@ -49,7 +48,7 @@ class Client(Blocking[AsyncClient[V]]):
     Keys and values may be bytes or str, which is encoded as UTF-8; results contain bytes. `values` changes that.
     A `key` means exactly that key unless `prefix=True`. A duration is a number of seconds or a `timedelta`.
 
-    On whatever waits for other clients (locks, elections, queues, groups, watches), `timeout` is that wait: 0 not at
+    On whatever waits for other clients (locks, elections, groups, watches), `timeout` is that wait: 0 not at
     all, and None without limit. Its requests use the client's timeout. Elsewhere, unless a method says otherwise,
     `timeout` limits the whole call, including retries, and None means the client's default.
 
@@ -245,7 +244,7 @@ class Client(Blocking[AsyncClient[V]]):
         self.close()
 
     def close(self) -> None:
-        """Release the jobs that are held, close all connections and fail the pending calls."""
+        """Close all connections and fail the pending calls."""
         self._dispatcher.close()
 
     # Reads
@@ -687,101 +686,6 @@ class Client(Blocking[AsyncClient[V]]):
             ttl: Seconds until a member that has died is dropped.
         """
         return Group(self._inner.group(name, ttl), self._run)
-
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: None = None,
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> Queue[V]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Codec[W],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> Queue[W]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Literal["bytes"],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> Queue[bytes]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Literal["text"],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> Queue[str]: ...
-    @overload
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Literal["json"],
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> Queue[Any]: ...
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        values: Codec[Any] | str | None = None,
-        attempts: int | None = None,
-        backoff: Duration | None = None,
-        time_limit: Duration | None = None,
-    ) -> Queue[Any]:
-        """Create a handle for a job queue. Against etcd, using it raises `Unsupported`.
-
-        `attempts`, `backoff` and `time_limit` are stored with the jobs that this handle adds. For a job that was added
-        without one of them, that of the worker's handle applies.
-
-        Args:
-            name: The non-empty name. Keys under `name/` are reserved for the queue.
-            ttl: Seconds until the job of a worker that has died returns to the queue, at least 1.
-            values: The format of jobs: a `Codec`, `"bytes"`, `"text"` or `"json"`; by default this client's.
-            attempts: How often a job is tried before it is set aside as failed; 5 by default.
-            backoff: Seconds from a job's first failure to its next attempt, 10 by default. It doubles, up to an hour.
-            time_limit: Seconds after which a job returns to the queue although its worker is alive.
-        """
-        codec = self._inner._values if values is None else check_codec(values)
-        return Queue(
-            self._inner.queue(name, ttl, values=codec, attempts=attempts, backoff=backoff, time_limit=time_limit),
-            self._run,
-        )
-
-    def get_job(
-        self, queues: Sequence[Queue[W]], *, timeout: Duration | None = None, stop: StopSignal | None = None
-    ) -> Job[W]:
-        """Do the same as `Queue.get` on the first of up to 256 queues that has a waiting job.
-
-        Args:
-            queues: Handles from this client, in order of preference. Reusing them saves a read per job.
-        """
-        inner: list[Any] = [getattr(queue, "_inner", queue) for queue in queues]
-        return started(Job(self._inner.get_job(inner, timeout=timeout, stop=stop), self._run))
 
     # Cluster
 

@@ -1,28 +1,24 @@
 """The blocking twins of the classes in `kvclient.recipes`, from which their signatures and docstrings are generated."""
 
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from datetime import tzinfo
 from functools import partial
 from types import EllipsisType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from kvclient.api.history import Moment
-from kvclient.blocking._base import Blocking, BlockingIterator, Runner, iterate_inline, run_inline, started
+from kvclient.blocking._base import Blocking, BlockingIterator, Runner, started
 from kvclient.blocking.api import LeaseHolder
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text
 from kvclient.model.misuse import require_in_effect
-from kvclient.model.results import KeyValue, TxnResult, V
-from kvclient.model.transaction import Operation, QueueOperation
+from kvclient.model.results import KeyValue, V
 from kvclient.recipes.group import AsyncGroup, AsyncGroupMember
 from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncMirror, MirrorBase
-from kvclient.recipes.schedules import Schedule
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, HeldPermits
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, JobInfo, JobState, QueueStats, StopSignal, ends_attempt
 
 T = TypeVar("T")
 
@@ -296,222 +292,6 @@ class Group(Blocking[AsyncGroup[V]]):
             DeadlineExceeded: If there are still too few members after `timeout`.
         """
         return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
-
-
-class Job(Blocking[AsyncJob[V]]):
-    """A job that this worker has taken, returned by `Queue.get`. The client keeps it for as long as the work takes.
-
-    Ending its `with` block calls `finish`, after an exception `fail`, and after Ctrl-C or `sys.exit(0)` `release`.
-    Once the block has called one of these, even in vain, its end never finishes the job: the job runs again.
-    """
-
-    @property
-    def job_id(self) -> int:
-        """The number that `Queue.put` returned."""
-        return self._inner.job_id
-
-    @property
-    def value(self) -> V:
-        """The value that was put. Raises `UndecodableValue` if it is not in the queue's format."""
-        return self._inner.value
-
-    @property
-    def attempt(self) -> int:
-        """The number of this attempt, from 1."""
-        return self._inner.attempt
-
-    @property
-    def queue_name(self) -> str:
-        """The name of the queue that the job is from."""
-        return self._inner.queue_name
-
-    @property
-    def idempotency_key(self) -> str:
-        """A text that is the same in all attempts, and that no other job of any queue in this store has."""
-        return self._inner.idempotency_key
-
-    @property
-    def is_redelivered(self) -> bool:
-        """Whether a worker has had the job before, even if it released it."""
-        return self._inner.is_redelivered
-
-    @property
-    def time_limit_s(self) -> float | None:
-        """The time limit of the job, or else of the worker."""
-        return self._inner.time_limit_s
-
-    @property
-    def is_held(self) -> bool:
-        """False once the attempt has ended or passed its time limit, or another worker is known to have the job."""
-        return self._inner.is_held
-
-    @ends_attempt
-    def finish(self, *operations: Operation[Any]) -> TxnResult[Any]:
-        """Remove the job and run `operations` in one transaction, so that they take effect once per job.
-
-        The operations use the namespace and value format of the client. The call outlasts an outage of a minute.
-
-        Raises:
-            JobLost: If another worker has taken the job. Nothing was written.
-            UnknownOutcome: If the transaction may or may not have been applied. If not, the job runs again.
-        """
-        return run_inline(partial(self._inner.finish, *operations))
-
-    @ends_attempt
-    def fail(self, error: str | BaseException = "failed by the worker", *, retry: bool = True) -> None:
-        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`.
-
-        Args:
-            retry: If False, set the job aside at once.
-        """
-        run_inline(partial(self._inner.fail, error, retry=retry))
-
-    @ends_attempt
-    def release(self, *, keep_place: bool = False) -> None:
-        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`.
-
-        Args:
-            keep_place: Return it to where it was instead, which is normally the front.
-        """
-        run_inline(partial(self._inner.release, keep_place=keep_place))
-
-    def __bool__(self) -> bool:
-        return bool(self._inner)
-
-    def __enter__(self) -> Self:
-        run_inline(self._inner.__aenter__)
-        return self
-
-    def __exit__(self, *exc_info: Any) -> None:
-        run_inline(partial(self._inner.__aexit__, *exc_info))
-
-    def _note_requested_end(self, method_name: str) -> None:
-        self._inner._note_requested_end(method_name)
-
-
-class Queue(Blocking[AsyncQueue[V]]):
-    """A job queue, returned by `Client.queue`. Threads may share one object. `len(queue)` is its `size`.
-
-        jobs = client.queue("thumbnails")
-        jobs.put("cat.jpg")
-        with jobs.get() as job:
-            resize(job.value)
-
-    A job is never lost, but it runs again if its worker dies or is cut off before finishing it.
-    """
-
-    def __len__(self) -> int:
-        return self.size()
-
-    @property
-    def name(self) -> str:
-        """The name that was given to `Client.queue`."""
-        return self._inner.name
-
-    def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
-        """Build the operation with which a transaction or `Job.finish` does the same as `put`. It produces the id."""
-        return self._inner.enqueue(value, delay=delay, unique=unique)
-
-    def put(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> int:
-        """Add a job and return its id. Ids increase, but not by one.
-
-        Args:
-            delay: Seconds until the job is due.
-            unique: If a waiting or delayed job has this key of up to 1,024 bytes, add nothing and return its id.
-
-        Raises:
-            UnknownOutcome: If the job may or may not have been added.
-        """
-        return run_inline(partial(self._inner.put, value, delay=delay, unique=unique))
-
-    def get(self, *, timeout: Duration | None = None, stop: StopSignal | None = None) -> "Job[V]":
-        """Take the job that has been due longest. With asyncio, use `async with` or `await`.
-
-        Once this queue has reached the cluster, the call outlasts outages. A job that may have killed its workers runs
-        alone: the call then waits for the other jobs of this process to end, and later calls wait for that job.
-
-        Args:
-            timeout: How long to wait for a job: 0 not at all, and None without limit.
-            stop: An event that ends the wait within 0.1 s. While it is set, no job is taken.
-
-        Raises:
-            QueueEmpty: If there is no job within `timeout`, or `stop` is set.
-        """
-        return started(Job(self._inner.get(timeout=timeout, stop=stop), self._run))
-
-    def stats(self) -> QueueStats:
-        """Count the jobs. One that awaits its next attempt is delayed, and one whose worker has died is waiting."""
-        return run_inline(self._inner.stats)
-
-    def size(self) -> int:
-        """Return the number of jobs that are waiting, delayed or taken."""
-        return run_inline(self._inner.size)
-
-    def jobs(self, state: JobState | None = None, *, page_size: int = 500) -> Iterator[JobInfo[V]]:
-        """Iterate over the jobs in a state, or all. One that changes its state meanwhile may be missed or repeated.
-
-        Args:
-            state: `"waiting"`, `"delayed"`, `"taken"` or `"failed"`.
-            page_size: The most jobs per request. A page also ends at 1,000 jobs or about 1 MiB.
-        """
-        return iterate_inline(self._inner.jobs(state, page_size=page_size))
-
-    def cancel(self, job_id: int) -> bool:
-        """Delete a job that is waiting or delayed. Return False if there is no such job."""
-        return run_inline(partial(self._inner.cancel, job_id))
-
-    def purge(self, state: Literal["waiting", "delayed", "failed"] | None = None) -> int:
-        """Delete the jobs in a state, by default the waiting and the delayed ones, and return their number.
-
-        This takes one transaction per 128 jobs. Jobs that are added meanwhile may be deleted too.
-        """
-        return run_inline(partial(self._inner.purge, state))
-
-    def failed(self) -> dict[int, JobInfo[V]]:
-        """Return the jobs that were set aside, by id."""
-        return run_inline(self._inner.failed)
-
-    def retry(self, job_id: int) -> bool:
-        """Make a failed job due now, with new attempts. Return False if there is no such job."""
-        return run_inline(partial(self._inner.retry, job_id))
-
-    def retry_all(self) -> int:
-        """Do the same as `retry` for each failed job, and return their number."""
-        return run_inline(self._inner.retry_all)
-
-    def discard(self, job_id: int) -> bool:
-        """Delete a failed job. Return False if there is no such job."""
-        return run_inline(partial(self._inner.discard, job_id))
-
-    def schedule(
-        self,
-        name: str,
-        value: V | str,
-        *,
-        every: Duration | None = None,
-        cron: str | None = None,
-        timezone: str | tzinfo = "UTC",
-    ) -> None:
-        """Create or change a schedule, which adds one job per period. Repeating the call keeps the next due time.
-
-        Jobs are added while any client is open that has called `schedule` or `get` on this queue. The periods that pass
-        without one give a single job.
-
-        Args:
-            value: The value of each job, up to 1 MiB.
-            every: The period in seconds, at least 0.1. The first job is due after one period.
-            cron: Instead of `every`, a cron expression, such as `"0 3 * * *"` or `"@daily"`.
-            timezone: The IANA time zone of `cron`, as a name or `ZoneInfo`.
-        """
-        run_inline(partial(self._inner.schedule, name, value, every=every, cron=cron, timezone=timezone))
-
-    def unschedule(self, name: str) -> bool:
-        """Remove a schedule, but not the jobs that it has added. Return False if there is no such schedule."""
-        return run_inline(partial(self._inner.unschedule, name))
-
-    def schedules(self) -> dict[str, Schedule[V]]:
-        """Return the schedules by name, the next one first."""
-        return run_inline(self._inner.schedules)
 
 
 class Mirror(MirrorBase[V]):

@@ -40,9 +40,9 @@ from kvclient.cli.common import (
     run_command,
     until_interrupted,
 )
-from kvclient.cli.coordination import group, queue
 from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.cli.export import export, import_
+from kvclient.cli.groups import group
 from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
@@ -364,5 +364,5 @@ def status(settings: Settings) -> None:
 
 
 _ADMINISTRATION = (alarm, auth, callers, compaction, finalize_upgrade, hashkv, member, move_leader, role, usage, user)
-for command in (bench, diff, elect, export, group, history, import_, lease, lock, queue, rollback, *_ADMINISTRATION):
+for command in (bench, diff, elect, export, group, history, import_, lease, lock, rollback, *_ADMINISTRATION):
     main.add_command(command)

@@ -7,11 +7,9 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from types import FrameType
 from typing import Any, BinaryIO, Final, NoReturn
 
@@ -20,11 +18,10 @@ import click
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.api import LeaseHolder
 from kvclient.blocking.client import Client
-from kvclient.blocking.recipes import Job
 from kvclient.cli import diagnosis
 from kvclient.cli.credentials import CredentialOptions
 from kvclient.cli.suggestions import SuggestingGroup
-from kvclient.errors import DeadlineExceeded, KvError, NotAcquired, QueueEmpty, TlsError, Unavailable, UnknownOutcome
+from kvclient.errors import DeadlineExceeded, KvError, NotAcquired, TlsError, Unavailable, UnknownOutcome
 from kvclient.model.keys import to_printable
 
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
@@ -32,7 +29,6 @@ INT64_MAX = 2**63 - 1
 OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
-_KILL_AFTER_S: Final = 5.0
 
 
 class ExitCode(enum.IntEnum):
@@ -119,7 +115,7 @@ class ErrorHandlingGroup(SuggestingGroup):
             return super().invoke(ctx)
         except UnknownOutcome as error:
             fail(ExitCode.UNKNOWN_OUTCOME, ctx.obj.explain(error))
-        except (NotAcquired, QueueEmpty) as error:
+        except NotAcquired as error:
             fail(ExitCode.NEGATIVE_RESULT, error.message)
         except KvError as error:
             fail(ExitCode.FAILED, ctx.obj.explain(error))
@@ -279,12 +275,9 @@ def run_command(
     environment: Mapping[str, bytes],
     *,
     stdin: bytes | None = None,
-    lock: LeaseHolder | Job[bytes] | None = None,
-    as_group: bool = False,
+    lock: LeaseHolder | None = None,
 ) -> int:
     """Run a child process. Send it SIGTERM if this process gets SIGTERM or loses `lock`.
-
-    With `as_group`, its descendants get the signal too, and SIGKILL follows. That detaches them from the terminal.
 
     Returns:
         Its exit code, as a shell would report it.
@@ -299,42 +292,22 @@ def run_command(
     variables = os.environ | {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
     try:
         stdin_pipe = None if stdin is None else subprocess.PIPE
-        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe, start_new_session=as_group)  # noqa: S603  # the user's own command
+        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # the user's own command
     except OSError as error:
         raise click.UsageError(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
-    stop = partial(_stop_group, child) if as_group and hasattr(os, "killpg") else child.terminate
-    watcher = threading.Thread(target=_stop_when_lost, args=(lock, child, stop), daemon=True)
     if lock is not None:
-        watcher.start()
+        threading.Thread(target=_stop_when_lost, args=(lock, child), daemon=True).start()
     try:
         child.communicate(stdin)
     except KeyboardInterrupt as interrupt:
-        if as_group or isinstance(interrupt, Terminated):  # otherwise the terminal also sent SIGINT to the child
-            stop()
+        if isinstance(interrupt, Terminated):  # otherwise the terminal also sent SIGINT to the child
+            child.terminate()
         child.wait()
         raise
-    if as_group and lock is not None and not lock.is_held:
-        watcher.join()  # descendants may outlive the child
     return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
 
 
-def _stop_when_lost(lock: LeaseHolder | Job[bytes], child: "subprocess.Popen[bytes]", stop: Callable[[], None]) -> None:
-    if isinstance(lock, Job):
-        while lock.is_held:
-            time.sleep(0.1)
-    else:
-        lock.wait_until_lost()
+def _stop_when_lost(lock: LeaseHolder, child: "subprocess.Popen[bytes]") -> None:
+    lock.wait_until_lost()
     if child.poll() is None:
-        stop()
-
-
-def _stop_group(child: "subprocess.Popen[bytes]") -> None:
-    with suppress(ProcessLookupError, PermissionError):  # the group has ended
-        os.killpg(child.pid, signal.SIGTERM)
-        try:
-            for _ in range(50):
-                time.sleep(_KILL_AFTER_S / 50)
-                child.poll()  # a zombie would count as a member
-                os.killpg(child.pid, 0)
-        finally:  # also after a second Ctrl-C
-            os.killpg(child.pid, signal.SIGKILL)
+        child.terminate()

@@ -89,12 +89,6 @@ def print_fields(fields: dict[str, Any], output: str | None) -> None:
     _print_result(output, fields, "\n".join(f"{name}\t{number}" for name, number in fields.items()).encode())
 
 
-def print_job(job_id: int, value: bytes, output: str | None) -> None:
-    """Print a job's value, escaped for a terminal, and in JSON also its id."""
-    line = to_printable(value).encode() if sys.stdout.isatty() else value
-    _print_result(output, {"id": job_id, "value": _base64(value)}, line)
-
-
 def print_by_id(values: dict[str, bytes], output: str | None) -> None:
     """Print group members, one id and value per line."""
     print_records([{"id": id_, "value": value} for id_, value in values.items()], output)

@@ -6,10 +6,8 @@
 `Compare.value("k") == "v"` is not a bool but a `Comparison`, which the server evaluates on commit.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Generic, Literal, Self, TypeVar, cast
-
-from kvproto.etcd.rpc_pb2 import QueueOp
 
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes
@@ -160,15 +158,7 @@ class Increment:
     by: int = 1
 
 
-@dataclass(frozen=True, slots=True)
-class QueueOperation:
-    """A step of a job queue, as returned by `Queue.enqueue`. It keeps the namespace and value format of its queue."""
-
-    request: QueueOp
-    reminder: Reminder | None = field(default=None, repr=False, compare=False)
-
-
-Operation = Put[V] | Get | Delete | Increment | QueueOperation
+Operation = Put[V] | Get | Delete | Increment
 
 
 class TransactionBuilder(Generic[V]):
@@ -226,10 +216,8 @@ class TransactionBuilder(Generic[V]):
 
     def _add(self, branch: list[Operation[V]], operations: tuple[Operation[V], ...]) -> None:
         for operation in operations:
-            if not isinstance(operation, Put | Get | Delete | Increment | QueueOperation):
-                raise TypeError(f"a transaction accepts Put, Get, Delete, Increment and enqueue(), not {operation!r}")
-            if isinstance(operation, QueueOperation) and operation.reminder is not None:
-                operation.reminder.dismiss()
+            if not isinstance(operation, Put | Get | Delete | Increment):
+                raise TypeError(f"a transaction accepts Put, Get, Delete and Increment, not {operation!r}")
         branch.extend(operations)
 
 

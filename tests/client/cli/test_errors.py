@@ -235,10 +235,9 @@ def test_unwritable_stdout_exits_with_3(cli, server):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["put", "queue put"])
-def test_unreadable_stdin_is_a_usage_error(cli, server, command):
-    write_only = f"exec {' '.join(COMMAND)} {command} a - 0>/dev/null"
-    closed = f"exec {' '.join(COMMAND)} {command} a - <&-"
+def test_unreadable_stdin_is_a_usage_error(cli, server):
+    write_only = f"exec {' '.join(COMMAND)} put a - 0>/dev/null"
+    closed = f"exec {' '.join(COMMAND)} put a - <&-"
     for program, message in ((write_only, "cannot read the input"), (closed, "standard input is closed")):
         result = subprocess.run(
             ["/bin/sh", "-c", program],

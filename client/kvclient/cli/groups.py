@@ -1,0 +1,110 @@
+"""The `kv-client group` commands."""
+
+import sys
+
+import click
+
+from kvclient.cli import render
+from kvclient.cli.common import (
+    BYTES,
+    COMMAND_ARGUMENT,
+    ExitCode,
+    Settings,
+    fail,
+    raise_on_sigterm,
+    run_command,
+    until_interrupted,
+)
+from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
+from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.errors import DeadlineExceeded
+
+
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
+def group() -> None:
+    """Join and observe groups of live members.
+
+    \b
+    Example:
+      kv-client group join web 10.0.0.7:8080 -- ./server
+      kv-client group list web
+    """
+
+
+@group.command()
+@NAME_ARGUMENT
+@click.argument("data", type=BYTES)
+@COMMAND_ARGUMENT
+@click.option("--id", "member_id", metavar="ID", help="The member's id, without a slash.  [default: random]")
+@click.option("--barrier", type=click.IntRange(min=1), metavar="N", help="Run COMMAND only once there are N members.")
+@TTL_OPTION
+@click.pass_obj
+def join(
+    settings: Settings,
+    name: bytes,
+    data: bytes,
+    command: tuple[bytes, ...],
+    *,
+    member_id: str | None,
+    barrier: int | None,
+    ttl: int,
+) -> None:
+    """Be a member of the group NAME, with DATA, while COMMAND runs.
+
+    COMMAND receives the member's id in KV_MEMBER_ID. Without COMMAND, prints that id and stays until interrupted.
+    Exits with COMMAND's exit code. A member whose lease is lost rejoins. If another has taken its id meanwhile, COMMAND
+    receives SIGTERM and the exit code is 3.
+
+    \b
+    Example:
+      kv-client group join web 10.0.0.7:8080 -- ./server
+    """
+    if member_id and "/" in member_id:
+        raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
+    members, code = settings.connect().group(name, ttl), 0
+    with until_interrupted(), raise_on_sigterm(), members.join(data, member_id=member_id) as member:
+        if barrier:
+            members.wait_for(barrier)
+        if command:
+            code = run_command(command, {"KV_MEMBER_ID": member.member_id.encode()}, lock=member)
+        else:
+            click.echo(member.member_id)
+            member.wait_until_lost()
+    sys.exit(code)
+
+
+@group.command(name="list")
+@NAME_ARGUMENT
+@click.option("--watch", is_flag=True, help="Print the members again after each change, following an empty line.")
+@click.pass_obj
+def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
+    """Print the id and data of each member of the group NAME.
+
+    \b
+    Example:
+      kv-client group list web
+    """
+    named = settings.connect().group(name)
+    with until_interrupted():
+        for index, members in enumerate(named.watch() if watch else [named.members()]):
+            if index and settings.output != "json":
+                click.echo()
+            render.print_by_id(members, settings.output)
+
+
+@group.command(name="wait")
+@NAME_ARGUMENT
+@click.argument("count", type=click.IntRange(min=0))
+@WAIT_OPTION
+@click.pass_obj
+def wait_for(settings: Settings, name: bytes, count: int, *, wait: float | None) -> None:
+    """Wait until the group NAME has COUNT members, and print them. Exits with 1 if it has fewer after --wait.
+
+    \b
+    Example:
+      kv-client group wait web 3 --wait 60
+    """
+    try:
+        render.print_by_id(settings.connect().group(name).wait_for(count, timeout=wait), settings.output)
+    except DeadlineExceeded as error:
+        fail(ExitCode.NEGATIVE_RESULT, error.message)

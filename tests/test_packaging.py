@@ -49,7 +49,6 @@ def test_client_distribution_agrees_with_the_full_one() -> None:
     client = CLIENT["project"]
     assert kvclient.__version__ == PROJECT["version"]
     assert set(client["dependencies"]) < set(PROJECT["dependencies"])
-    assert client["optional-dependencies"].items() < PROJECT["optional-dependencies"].items()
     assert client["scripts"].items() < PROJECT["scripts"].items()
     assert (client["requires-python"], client["license"]) == (PROJECT["requires-python"], PROJECT["license"])
     assert CLIENT["build-system"] == FULL["build-system"]

@@ -5,6 +5,7 @@ from typing import Final
 from kvstore.peers.bootstrap.join import ClusterContact
 from kvstore.peers.snapshot.install import SnapshotFetcher
 from kvstore.peers.snapshot.send import SnapshotSender
+from kvstore.peers.snapshot.stream import SnapshotWriter
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
@@ -40,6 +41,18 @@ MUTANTS: Final = (
         "starts an interrupted snapshot from the beginning",
         Edit(SnapshotSender._read_frames, "request.history_version == version", "False"),
         test=f"{_SCENARIOS}::test_transfer_finishes_on_a_link_that_keeps_breaking",
+    ),
+    Mutant(
+        "reads a resumed snapshot with the statements of the previous frame",
+        Edit(
+            SnapshotWriter._copy_from,
+            """self.connection.execute("ATTACH ':memory:' AS frame")""",
+            """self.connection.execute("SELECT 1 FROM pragma_database_list WHERE name = 'frame'").fetchall() or (
+        self.connection.execute("ATTACH ':memory:' AS frame"))""",
+        ),
+        Edit(SnapshotWriter._copy_from, 'self.connection.execute("DETACH frame")', "pass"),
+        Edit(SnapshotWriter._finish, "row_id_end = ", 'connection.execute("DETACH frame")\n    row_id_end = '),
+        test="tests/state/differential/test_replicas_agree.py::test_replicas_agree",
     ),
     Mutant(
         "installs a snapshot that ends before its log starts",

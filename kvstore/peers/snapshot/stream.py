@@ -308,7 +308,6 @@ class SnapshotWriter:
         self._with_index = with_index
         self._row_count = 0
         create_or_validate(connection, limits)
-        connection.execute("ATTACH ':memory:' AS frame")
 
     def write(self, frame: Frame) -> None:
         """Store a frame.
@@ -319,19 +318,29 @@ class SnapshotWriter:
         with _translated_errors():
             match frame.kind:
                 case FrameKind.TABLES:
-                    self._write_tables(frame.payload)
+                    with closing(open_frame(frame.payload)) as tables:
+                        create_or_validate(tables, self._limits)
+                    self._copy_from(frame.payload, self._write_tables)
                 case FrameKind.HISTORY:
-                    self._write_history(frame.payload)
+                    self._copy_from(frame.payload, self._write_history)
                 case FrameKind.END:
                     self._finish()
                 case FrameKind.SUMMARY:
                     pass
 
-    def _write_tables(self, payload: bytes) -> None:
-        with closing(open_frame(payload)) as frame:
-            create_or_validate(frame, self._limits)
+    def _copy_from(self, payload: bytes, copy: Callable[[], None]) -> None:
+        """Call `copy` while `payload` is attached as the database `frame`.
+
+        A prepared statement holds the root pages of its tables, and Python caches statements. `deserialize` does not
+        invalidate them, so they would read the next frame at the pages of this one. `DETACH` does.
+        """
+        self.connection.execute("ATTACH ':memory:' AS frame")
+        self.connection.deserialize(payload, name="frame")
+        copy()
+        self.connection.execute("DETACH frame")
+
+    def _write_tables(self) -> None:
         connection = self.connection
-        connection.deserialize(payload, name="frame")
         connection.execute("BEGIN")
         tables = connection.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall()
         for name in (name for (name,) in tables if name != _HISTORY):
@@ -340,9 +349,8 @@ class SnapshotWriter:
         write_fingerprint(connection)  # the sender's schema may be worded differently
         connection.execute("COMMIT")
 
-    def _write_history(self, payload: bytes) -> None:
+    def _write_history(self) -> None:
         connection = self.connection
-        connection.deserialize(payload, name="frame")
         connection.execute(f"INSERT OR FAIL INTO main.{_HISTORY} SELECT * FROM frame.{_HISTORY}")  # noqa: S608
         # The sender has verified the rows, and the decoder the frame.
         first, last = connection.execute(f"SELECT min(id), max(id) FROM frame.{_HISTORY}").fetchone()  # noqa: S608
@@ -359,7 +367,6 @@ class SnapshotWriter:
 
     def _finish(self) -> None:
         connection = self.connection
-        connection.execute("DETACH frame")
         row_id_end = read_progress(connection).next_row_id
         check_row_count(connection, count=self._row_count, last=max(self.next_row - 1, 0), next_row_id=row_id_end)
         index = self._loader.finish()

@@ -110,6 +110,24 @@ def test_resumed_snapshot_is_the_state_at_the_resumption(store: Store, path: Pat
     assert contents(write_frames(first + rest)) == contents(store)
 
 
+@pytest.mark.parametrize("frames_before_break", range(1, 6))
+@pytest.mark.parametrize("change", ["grows", "shrinks"])
+def test_snapshot_resumes_after_a_table_has_changed_its_size(
+    store: Store, path: Path, change: str, frames_before_break: int
+) -> None:
+    """The tables that follow it then start on other pages of the frame."""
+    leases = range(100, 1600)
+    if change == "shrinks":
+        run_in_one_slot(store, *map(grant, leases))
+    first = read_frames(store, path)[:frames_before_break]
+    writer = SnapshotWriter(sqlite3.connect(":memory:", isolation_level=None), StateLimits())
+    for frame in first:
+        writer.write(frame)
+    run_in_one_slot(store, put(b"1", b"later"), *map(grant if change == "grows" else revoke, leases))
+    rest = read_frames(store, path, first_row=writer.next_row)
+    assert contents(write_frames(first + rest)) == contents(store)
+
+
 def test_stalled_reader_needs_no_disk_space_and_delays_no_checkpoint(store: Store, path: Path) -> None:
     reader = SnapshotReader(store, partial(open_state_read_only, path), frame_rows_max=4)
     assert [reader.read().kind for _ in range(3)][-1] is FrameKind.HISTORY

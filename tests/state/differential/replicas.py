@@ -72,21 +72,35 @@ class ReopenedReplica(Replica):
 
 
 class RebuiltReplica(Replica):
-    """A store that is often replaced by a snapshot of itself, whose key index is built as the rows arrive."""
+    """A store that is often replaced by a snapshot of itself, whose key index is built as the rows arrive.
+
+    A transfer can break after any frame, and resumes some slots later. The new database has the smallest pages, so that
+    its tables keep growing and shrinking by whole pages, which moves them within the frames of the next snapshot.
+    """
+
+    _writer: SnapshotWriter | None = None
 
     def before_slot(self) -> None:
-        if self._rng.random() > 0.1:
+        rng, store = self._rng, self.store
+        if rng.random() > 0.2:
             return
-        store = self.store
-        store.collect_garbage(rows_max=10)
+        if self._writer is None:
+            store.collect_garbage(rows_max=10)  # which a sender does not do during a transfer
+            connection = sqlite3.connect(":memory:", isolation_level=None)
+            connection.execute("PRAGMA page_size = 512")
+            self._writer = SnapshotWriter(connection, store.limits, in_background=rng.random() < 0.5)
+        writer = self._writer
         store.commit_to_sqlite()
-        reader = SnapshotReader(store, partial(open_frame, store._connection.serialize()))
-        connection = sqlite3.connect(":memory:", isolation_level=None)
-        writer = SnapshotWriter(connection, store.limits, in_background=self._rng.random() < 0.5)
+        connect = partial(open_frame, store._connection.serialize())
+        reader = SnapshotReader(store, connect, first_row=writer.next_row, frame_rows_max=rng.choice((8, 64, 8192)))
         while writer.index is None:
             writer.write(reader.read())
+            if writer.index is None and rng.random() < 0.15:
+                return
+        assert all_rows(writer.connection) == all_rows(store._connection), "a snapshot differs from its source"
         store.close()
-        store.load_database(connection, writer.index)
+        store.load_database(writer.connection, writer.index)
+        self._writer = None
 
 
 class ArchivedLog:
@@ -165,6 +179,11 @@ def comparable(results: list[Result]) -> list[Result]:
         PutBatchResult(list(each.revisions), each.rejections) if isinstance(each, PutBatchResult) else each
         for each in results
     ]
+
+
+def all_rows(connection: sqlite3.Connection) -> dict[str, set[tuple]]:
+    tables = connection.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall()
+    return {name: set(connection.execute(f"SELECT * FROM main.{name}")) for (name,) in tables}
 
 
 def all_pairs(store: Store, **options: int) -> list[KeyValue]:

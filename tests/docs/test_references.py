@@ -91,7 +91,7 @@ def test_commands_parse(page, tmp_path, monkeypatch):
 
 def test_flags_and_environment_variables_exist():
     # These exist, but are not among the commands' declared parameters.
-    known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_FENCING_TOKEN", "KV_JOB_KEY", "KV_PASSWORD"}
+    known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_FENCING_TOKEN", "KV_PASSWORD"}
     known.update(f"KV_{parameter.name}".upper() for parameter in server.command.params)
     for parameter in all_parameters(COMMANDS.values()):
         known.update([*parameter.opts, parameter.envvar])

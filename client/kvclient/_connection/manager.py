@@ -30,7 +30,6 @@ from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES
 from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
 from kvclient.model.arguments import Duration
-from kvclient.model.keys import prefix_range
 from kvclient.model.results import EndpointStatus
 
 T = TypeVar("T")
@@ -246,14 +245,6 @@ class ConnectionManager:
                         await self.run_unary(calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
         return result
 
-    async def read_prefix(self, prefix: bytes, revision: int = 0) -> dict[bytes, bytes]:
-        """Read the values under a prefix in pages, and return them by the rest of their keys."""
-        scan, values = calls.Scan(prefix_range(prefix), revision=revision, keys_only=False), {}
-        while scan.next_page_call is not None:
-            for kv in scan.consume_page(await self.run(scan.next_page_call, None)):
-                values[kv.key.removeprefix(prefix)] = kv.value
-        return values
-
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
 
         async def fetch_status(endpoint: str) -> EndpointStatus:
@@ -262,18 +253,12 @@ class ConnectionManager:
 
         return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
 
-    async def call_endpoint(
-        self, call: Call[T], endpoint: str, timeout_s: float, *, is_long_poll: bool = False
-    ) -> T | Failure:
-        """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once.
-
-        A long poll does not use its time to wait for a server that cannot be reached or has gone silent.
-        """
-        send = partial(self._send, call, can_fail_over=is_long_poll, is_safe_to_retry=is_long_poll)
+    async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
+        """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once."""
         deadline = monotonic() + timeout_s
-        response = await send(Attempt(endpoint, timeout_s=timeout_s))
+        response = await self._send(call, Attempt(endpoint, timeout_s=timeout_s))
         if isinstance(response, Failure) and is_stale_token(response):
-            response = await send(Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
+            response = await self._send(call, Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
         return _decode(call, response, endpoint)
 
     async def _send(

@@ -34,8 +34,6 @@ from kvclient.cli.common import (
     parse_ttl,
     preview,
     print_error,
-    read_input,
-    read_value,
     revision_option,
     run_command,
     until_interrupted,
@@ -146,7 +144,8 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     """
     if lease_id and ttl:
         raise click.UsageError("--lease and --ttl are mutually exclusive")
-    value = read_value(value)
+    if value == b"-":
+        value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
     render.print_ok(settings.output, revision=settings.connect().put(key, value, lease=lease_id, ttl=ttl).revision)
 
 
@@ -274,7 +273,7 @@ def txn(settings: Settings, file: BinaryIO) -> None:
       END
     """
     try:
-        parsed = parse_transaction(read_input(file))
+        parsed = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
     transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
@@ -361,6 +360,15 @@ def status(settings: Settings) -> None:
     statuses = settings.connect().status()
     render.print_statuses(statuses, settings.output)
     fail_on_errors(status.error and settings.explain(status.error) for status in statuses)
+
+
+def _read_input(file: BinaryIO | None) -> bytes:
+    if file is None:
+        raise click.UsageError("standard input is closed")
+    try:
+        return file.read()
+    except OSError as error:
+        raise click.UsageError(f"cannot read the input: {error.strerror}") from None
 
 
 _ADMINISTRATION = (alarm, auth, callers, compaction, finalize_upgrade, hashkv, member, move_leader, role, usage, user)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, BinaryIO, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import click
 
@@ -220,21 +220,6 @@ def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[
 
     help_text += " An ISO 8601 time or a duration ago, such as 15m, works too."
     return click.option("--rev", type=parse, default="0", metavar="MOMENT", help=help_text)
-
-
-def read_value(value: bytes) -> bytes:
-    """Return a VALUE argument, or standard input if it is "-"."""
-    return read_input(None if sys.stdin is None else sys.stdin.buffer) if value == b"-" else value
-
-
-def read_input(file: BinaryIO | None) -> bytes:
-    """Read a whole file, or raise a usage error."""
-    if file is None:
-        raise click.UsageError("standard input is closed")
-    try:
-        return file.read()
-    except OSError as error:
-        raise click.UsageError(f"cannot read the input: {error.strerror}") from None
 
 
 def preview(raw: bytes) -> str:

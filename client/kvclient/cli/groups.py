@@ -89,7 +89,7 @@ def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
         for index, members in enumerate(named.watch() if watch else [named.members()]):
             if index and settings.output != "json":
                 click.echo()
-            render.print_by_id(members, settings.output)
+            render.print_group(members, settings.output)
 
 
 @group.command(name="wait")
@@ -105,6 +105,6 @@ def wait_for(settings: Settings, name: bytes, count: int, *, wait: float | None)
       kv-client group wait web 3 --wait 60
     """
     try:
-        render.print_by_id(settings.connect().group(name).wait_for(count, timeout=wait), settings.output)
+        render.print_group(settings.connect().group(name).wait_for(count, timeout=wait), settings.output)
     except DeadlineExceeded as error:
         fail(ExitCode.NEGATIVE_RESULT, error.message)

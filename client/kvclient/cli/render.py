@@ -84,24 +84,13 @@ def print_number(field: str, value: int, output: str | None) -> None:
     _print_result(output, {field: value}, b"%d" % value)
 
 
-def print_fields(fields: dict[str, Any], output: str | None) -> None:
-    """Print a name and a number per line."""
-    _print_result(output, fields, "\n".join(f"{name}\t{number}" for name, number in fields.items()).encode())
-
-
-def print_by_id(values: dict[str, bytes], output: str | None) -> None:
-    """Print group members, one id and value per line."""
-    print_records([{"id": id_, "value": value} for id_, value in values.items()], output)
-
-
-def print_records(records: Iterable[dict[str, Any]], output: str | None) -> None:
-    """Print the escaped fields of one record per line. Each has bytes as its `value`."""
+def print_group(members: dict[str, bytes], output: str | None) -> None:
+    """Print the escaped id and data of one member per line."""
     if output == "json":
-        _print_json([record | {"value": _base64(record["value"])} for record in records])
+        _print_json([{"id": member_id, "value": _base64(data)} for member_id, data in members.items()])
         return
-    for record in records:
-        cells = (cell if isinstance(cell, bytes) else "-" if cell is None else str(cell) for cell in record.values())
-        click.echo("\t".join(to_printable(to_bytes(cell)) for cell in cells))
+    for member_id, data in members.items():
+        click.echo(f"{to_printable(to_bytes(member_id))}\t{to_printable(data)}")
 
 
 def print_delete(result: DeleteResult, output: str | None) -> None:

@@ -1,4 +1,4 @@
-"""Answers the command names that other tools have taught with the whole command that does the job here."""
+"""Answers the command names that other tools have taught with the whole equivalent command."""
 
 import shlex
 from typing import Final

@@ -45,9 +45,9 @@ T = TypeVar("T")
 
 
 def reserved_range(name: Text, namespace: bytes) -> KeyRange:
-    """Return the keys that belong to the lock, group or queue `name`."""
+    """Return the keys that belong to the lock, election or group `name`."""
     if not name:
-        raise ValueError("a lock, election, group or queue needs a non-empty name")
+        raise ValueError("a lock, election or group needs a non-empty name")
     return prefix_range(namespace + to_bytes(name) + b"/")
 
 

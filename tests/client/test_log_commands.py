@@ -20,11 +20,11 @@ WRITES = {
     "update": lambda client: client.update("k", lambda _: "v", ttl=TTL_S),
 }
 LOCKS = {
-    "lock": lambda client: client.lock("job", TTL_S),
-    "semaphore": lambda client: client.semaphore("job", 2, TTL_S),
-    "reader": lambda client: client.rwlock("job", TTL_S).read(),
-    "writer": lambda client: client.rwlock("job", TTL_S).write(),
-    "campaign": lambda client: client.election("job", TTL_S).campaign("ada"),
+    "lock": lambda client: client.lock("door", TTL_S),
+    "semaphore": lambda client: client.semaphore("door", 2, TTL_S),
+    "reader": lambda client: client.rwlock("door", TTL_S).read(),
+    "writer": lambda client: client.rwlock("door", TTL_S).write(),
+    "campaign": lambda client: client.election("door", TTL_S).campaign("ada"),
 }
 
 
@@ -85,7 +85,7 @@ async def test_lock_keeps_its_lease_if_each_unary_request_arrives_twice(virtual_
         return await send(*arguments, **options)
 
     monkeypatch.setattr(ConnectionManager, "_send", send_twice)
-    async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client, client.lock("job") as lock:
+    async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client, client.lock("door") as lock:
         assert (await client.get(lock.key)).mod_revision == lock.fencing_token
 
 
@@ -108,9 +108,9 @@ async def test_acquisition_that_is_applied_after_its_timeout_is_undone(virtual_c
     async with virtual_cluster.client(virtual_cluster.leader, timeout=0.1) as client:
         revision = (await client.put("k", "v", timeout=10)).revision
         with virtual_cluster.isolated(virtual_cluster.leader), pytest.raises(UnknownOutcome):
-            await client.lock("job", TTL_S).acquire()
+            await client.lock("door", TTL_S).acquire()
         await asyncio.sleep(5)
-        keys = await client.get("job/", prefix=True)
+        keys = await client.get("door/", prefix=True)
         assert (keys.count, keys.revision, await client.list_leases()) == (0, revision + 2, ())
 
 
@@ -120,18 +120,18 @@ async def test_lock_that_expires_before_its_response_arrives_is_not_held(virtual
     async def respond_once_the_rival_holds_it(*arguments, **options):
         monkeypatch.setattr(ConnectionManager, "run", run)
         result = await run(*arguments, **options)
-        assert await client.lock("job", TTL_S).acquire()
+        assert await client.lock("door", TTL_S).acquire()
         return result
 
     monkeypatch.setattr(ConnectionManager, "run", respond_once_the_rival_holds_it)
     async with virtual_cluster.client(timeout=60) as client:
-        assert not await client.lock("job", ttl=2).acquire(blocking=False)
+        assert not await client.lock("door", ttl=2).acquire(blocking=False)
 
 
 async def test_lock_does_not_pay_for_the_deleted_keys_of_earlier_holders(virtual_cluster, monkeypatch):
     async with virtual_cluster.client() as client:
         for start in range(0, 1000, 100):
-            await client.txn().then(*(Put(f"job/{start + number}", "") for number in range(100))).commit()
-        await client.delete("job/", prefix=True)
+            await client.txn().then(*(Put(f"door/{start + number}", "") for number in range(100))).commit()
+        await client.delete("door/", prefix=True)
         monkeypatch.setattr("kvstore.state.cost_budget._POINTS_MAX", 500)  # passing a deleted key costs one
-        assert [await client.lock("job").acquire(blocking=False) for _ in range(2)] == [True, False]
+        assert [await client.lock("door").acquire(blocking=False) for _ in range(2)] == [True, False]

@@ -65,8 +65,8 @@ def test_keys_transactions_watches_and_mirrors(client):
 
 def test_locks_and_elections(client):
     view = client.namespace("a/")
-    with view.lock("job") as lock, client.lock("job", timeout=0):
-        assert not client.lock("a/job").acquire(blocking=False)
+    with view.lock("door") as lock, client.lock("door", timeout=0):
+        assert not client.lock("a/door").acquire(blocking=False)
         assert view.txn().when(Compare.create(lock.key) == lock.fencing_token).commit().succeeded
     election = view.election("primary")
     with election.campaign("first") as leadership:

@@ -70,7 +70,7 @@ def test_lock_stays_exclusive_across_leader_kills(cluster):
         with connect(cluster) as client:
             while not stop.is_set():
                 try:
-                    with client.lock("job", ttl=3) as lock:
+                    with client.lock("door", ttl=3) as lock:
                         assert not any(other.is_held for owner, other in locks.copy().items() if owner != number)
                         locks[number] = lock
                         assert not tokens or lock.fencing_token > tokens[-1]

@@ -212,16 +212,16 @@ def test_many_keys_and_a_high_write_rate(page, client, count):
 def test_leases_and_lock_holders(page, client):
     for lease in (LARGEST_ID, 1, 2):
         post(page, client, "lease/grant", ID=str(lease), TTL=900)
-    post(page, client, "lock/lock", name=b64encode(b"jobs").decode(), lease=str(LARGEST_ID))
-    client.put("jobs/1", "", lease=1)  # a waiter: its key sorts before the holder's, but is newer
+    post(page, client, "lock/lock", name=b64encode(b"doors").decode(), lease=str(LARGEST_ID))
+    client.put("doors/1", "", lease=1)  # a waiter: its key sorts before the holder's, but is newer
     for number in range(100):
         client.put(f"{number:03000}", "", lease=2)  # 3000-byte keys make this lease too large to list
     visit(page, client, "leases")
     # Columns: name, holder's lease, value, fencing token (the key's create revision), number of waiters.
-    expect(page.locator("#locks td")).to_have_text(["jobs", f"{LARGEST_ID:x}", "", "2", "1"])
-    expect(page.locator("#lease-list tbody tr")).to_contain_text(["jobs/1", "too many to list", "of 900 s"])
+    expect(page.locator("#locks td")).to_have_text(["doors", f"{LARGEST_ID:x}", "", "2", "1"])
+    expect(page.locator("#lease-list tbody tr")).to_contain_text(["doors/1", "too many to list", "of 900 s"])
     client.revoke_lease(LARGEST_ID)
-    expect(page.locator("#locks td")).to_have_text(["jobs", "1", "", "3", "0"])
+    expect(page.locator("#locks td")).to_have_text(["doors", "1", "", "3", "0"])
 
 
 def test_user_sees_only_permitted_keys(page, client):

@@ -130,7 +130,7 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
     ) as wait_for_round:
         wait_for_round()
         etcdctl = Etcdctl(*others)
-        with etcdctl.stream("elect", "job", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
+        with etcdctl.stream("elect", "door", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
             owner_keys = {read_election().strip(), read_lock().strip()}
             cluster.kill(leader)
             for check in (check_keys, check_leases, check_locks_and_elections):

@@ -86,11 +86,23 @@ def test_worker_whose_claim_has_ended_writes_nothing(client) -> None:
     paused, successor = (client.grant_lease(600) for _ in range(2))
     job = claim(client, paused)
     client.revoke_lease(paused)
+    assert not client.get(CLAIMS, prefix=True)
     assert claim(client, successor) == job
     assert not finish(client, paused, job, count_words("hamlet", "stale"))
     assert finish(client, successor, job, count_words("hamlet", job.value))
     assert results(client) == {"hamlet": ("2", 1)}
     assert not client.get(PREFIX, prefix=True)
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_job_that_was_finished_after_a_worker_read_it_is_not_claimed(client, monkeypatch) -> None:
+    for name in "first", "second":
+        put(client, name, name)
+    fast, slow = (client.grant_lease(600) for _ in range(2))
+    stale = client.get(PREFIX, prefix=True)
+    assert finish(client, fast, claim(client, fast), [])
+    monkeypatch.setattr(client, "get", lambda *_, **__: stale)
+    assert claim(client, slow).value == "second"
 
 
 @pytest.mark.kv_cluster(nodes=1)

@@ -45,8 +45,8 @@ def test_history_uses_a_part_of_the_room_that_live_data_leaves(live_share: float
 def test_deleted_keys_give_way_to_the_quota_of_the_index() -> None:
     cluster, leader = start(quota_bytes=None, index_quota_bytes=10_000)
     for number in range(200):
-        assert write(cluster, leader, put(f"job/{number}"))
-        assert write(cluster, leader, Entry(delete_range=DeleteRangeRequest(key=b"job/%d" % number)))
+        assert write(cluster, leader, put(f"door/{number}"))
+        assert write(cluster, leader, Entry(delete_range=DeleteRangeRequest(key=b"door/%d" % number)))
         assert leader.store.key_index.memory_bytes < 10_000
 
 

@@ -42,8 +42,8 @@ def test_failover_and_timeouts(kv_cluster_session, kv_client_session):
 
 @pytest.mark.kv_cluster(nodes=1, secure=True)
 def test_certificates_and_locks(kv_client):
-    with kv_client.lock("job", timeout=60):
-        assert not kv_client.lock("job").acquire(timeout=0.2)
+    with kv_client.lock("door", timeout=60):
+        assert not kv_client.lock("door").acquire(timeout=0.2)
 
 
 def test_embedded():

@@ -404,7 +404,7 @@ class AsyncLease(AsyncLeaseHolder):
     """The asyncio version of `Lease`, returned by `AsyncClient.lease`.
 
         async with client.lease(ttl=10) as lease:
-            await client.put("worker/7", "alive", lease=lease.lease_id)
+            await client.put("hosts/7", "alive", lease=lease.lease_id)
             await work()
 
     If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.

@@ -123,7 +123,7 @@ class Lease(LeaseHolder):
     """An automatically renewed lease, returned by `Client.lease`. Its keys are deleted when it ends.
 
         with client.lease(ttl=10) as lease:
-            client.put("worker/7", "alive", lease=lease.lease_id)
+            client.put("hosts/7", "alive", lease=lease.lease_id)
             work()
 
     If the lease is revoked or cannot be renewed in time, `is_held` becomes False and leaving the block raises

@@ -59,7 +59,7 @@ def lease() -> None:
     \b
     Example: keep a key until the keep-alive process stops.
       id=$(kv-client lease grant 30)
-      kv-client put --lease $id worker/7 here
+      kv-client put --lease $id hosts/7 here
       kv-client lease keep-alive $id
     """
 

@@ -111,7 +111,7 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
     with Client.from_env() as admin, Client.from_url(url, timeout=WAIT_S) as web:
         admin.auth.grant_permission("shop", "readwrite", "shop/", prefix=True)
         shop = web.namespace("shop/")  # needs no permission outside its prefix
-        with shop.lock("job"):
+        with shop.lock("door"):
             shop.update("k", lambda _: "v")
         with shop.mirror("") as mirror:  # a local copy of the keys, kept up to date by a watch
             admin.auth.revoke_permission("shop", "shop/", prefix=True)

@@ -209,7 +209,7 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
         client_as_user(endpoint, "root") as root,
         client_as_user(endpoint, "app") as app,
         app.watch("a") as watch,
-        app.lock("job", ttl=60) as lock,
+        app.lock("door", ttl=60) as lock,
     ):
         writers = asyncio.gather(*(write() for _ in range(4)))
         await enable_auth(root)

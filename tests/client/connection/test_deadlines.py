@@ -68,12 +68,12 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 @pytest.mark.parametrize(("pipelined", "until_seen"), [(False, 3), (True, 1)])
 async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelined, until_seen):
     async with client:
-        await client.lock("job", ttl=FOREVER_S).acquire()
+        await client.lock("door", ttl=FOREVER_S).acquire()
         # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
         # watches the key ahead of its own, and revokes the lease. A session stream carries all but the watch.
         for requests in range(until_seen + 2):
             async with AsyncClient(client.endpoints, timeout=5, pipelined=pipelined) as waiter, asyncio.timeout(7):
-                lock = waiter.lock("job", ttl=FOREVER_S)
+                lock = waiter.lock("door", ttl=FOREVER_S)
                 with monkeypatch.context() as patch:
                     begin_outage(patch, after_requests=requests)
                     (outcome,) = await asyncio.gather(lock.acquire(timeout=wait_s), return_exceptions=True)
@@ -88,12 +88,12 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelin
 @pytest.mark.parametrize("pipelined", [False, True])
 async def test_lock_released_during_an_outage_is_freed_afterwards(client, virtual_cluster, pipelined):
     async with client, AsyncClient(client.endpoints, pipelined=pipelined) as holder:
-        lock = holder.lock("job", ttl=FOREVER_S)
+        lock = holder.lock("door", ttl=FOREVER_S)
         assert await lock.acquire(timeout=WAIT_S)
         await virtual_cluster.kill(1)
         await lock.release()
         await virtual_cluster.restart(1)
-        assert await client.lock("job", ttl=FOREVER_S).acquire(timeout=WAIT_S)
+        assert await client.lock("door", ttl=FOREVER_S).acquire(timeout=WAIT_S)
 
 
 async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
@@ -113,9 +113,9 @@ async def test_member_that_does_not_wait_sees_those_who_joined_after_it(client):
 @pytest.mark.slow
 async def test_timeout_of_none_waits_without_limit(virtual_cluster):
     async with AsyncClient(virtual_cluster.endpoints) as client, client.mirror("") as mirror:
-        async with client.lock("job"), client.lock("permits"):
+        async with client.lock("door"), client.lock("permits"):
             waits = asyncio.gather(
-                client.lock("job", timeout=1).acquire(timeout=None),
+                client.lock("door", timeout=1).acquire(timeout=None),
                 client.semaphore("permits", 1, timeout=1).acquire(timeout=-1),
                 mirror.wait_for(7, timeout=None),  # the revision of the second release
             )

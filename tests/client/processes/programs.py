@@ -102,7 +102,7 @@ def async_client_after_fork():
 @scenario
 def child_does_not_release_the_lock():
     client = connect()
-    with client.lock("job", ttl=WAIT_S) as lock:
+    with client.lock("door", ttl=WAIT_S) as lock:
         if os.fork():
             assert os.wait()[1] == 0
             assert lock.is_held
@@ -119,7 +119,7 @@ def child_contends_for_the_parents_lock():
         assert not lock.acquire(blocking=False)
 
     client = connect()
-    with client.lock("job", ttl=WAIT_S) as lock:
+    with client.lock("door", ttl=WAIT_S) as lock:
         in_child(child)
         assert client.get(lock.key)
 
@@ -127,7 +127,7 @@ def child_contends_for_the_parents_lock():
 @scenario
 def child_does_not_renew_the_lock():
     client = connect()
-    lock = client.lock("job", ttl=8)
+    lock = client.lock("door", ttl=8)
     lock.acquire()
     parent_token = lock.fencing_token
     if os.fork():
@@ -239,7 +239,7 @@ def exit_with_everything_open():
                 self.client.get("a")
 
     client = connect()
-    client.lock("job").acquire()
+    client.lock("door").acquire()
     threading.Thread(target=next, args=(client.watch("a").__enter__(),), daemon=True).start()
     # `sys` is among the last modules to be cleared, so this object makes its call very late in the shutdown.
     sys.finalized_last = CallsWhenFinalized()
@@ -267,7 +267,7 @@ def without_posix_or_grpcio():
     del os.fork, os.register_at_fork, select.poll, selectors.PollSelector, signal.pthread_sigmask, time.clock_gettime
     for name in [name for name in vars(time) if name.startswith("CLOCK_")]:
         delattr(time, name)
-    with connect() as client, client.lock("job") as lock:
+    with connect() as client, client.lock("door") as lock:
         assert lock.is_held
 
 

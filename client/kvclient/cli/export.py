@@ -5,23 +5,47 @@ import json
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import Any, BinaryIO, Final, cast
+from typing import Any, BinaryIO, Final, Self, cast
 
 import click
 
 from kvclient._connection.calls import TXN_OPERATIONS_MAX
 from kvclient.api.history import Moment
+from kvclient.blocking.client import Client
 from kvclient.cli.common import BYTES, Settings, preview, print_error, revision_option
 from kvclient.cli.render import progress_bars
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import KeyValue
-from kvclient.model.transaction import Put
+from kvclient.model.transaction import Compare, Put
 
 TXN_BYTES_MAX: Final = 1 << 20
+_NAMED_KEYS_MAX: Final = 10
 
 
 class LineError(ValueError):
     """An input line is malformed. The message includes its line number."""
+
+
+class _TemporaryKeys:
+    """Counts the keys that a command leaves out, and reports them at the end of its `with` block."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._names: list[str] = []
+
+    def add(self, key: bytes) -> None:
+        self._count += 1
+        if len(self._names) < _NAMED_KEYS_MAX:
+            self._names.append(preview(key))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._count:
+            keys = "1 temporary key, which has" if self._count == 1 else f"{self._count} temporary keys, which have"
+            more = f" and {self._count - len(self._names)} more" if self._count > len(self._names) else ""
+            print_error(f"left out {keys} a TTL or a lease: {', '.join(self._names)}{more}")
 
 
 @click.command()
@@ -34,7 +58,10 @@ def export(settings: Settings, prefix: bytes, file: str, *, rev: Moment) -> None
 
     Reads at a single revision and writes to FILE or standard output, one line per key, such as
     {"key": "user/1", "value": "Ada"}. Data that is not valid UTF-8 is written as "key_base64" or "value_base64".
-    Leases are not exported. Only its owner can read FILE; a redirection leaves that to the shell.
+    Only its owner can read FILE; a redirection leaves that to the shell.
+
+    Temporary keys, which have a TTL or a lease or belong to a lock, election or group, would become permanent. They
+    are left out, and named on standard error.
 
     \b
     Examples:
@@ -44,10 +71,13 @@ def export(settings: Settings, prefix: bytes, file: str, *, rev: Moment) -> None
     client = settings.connect()
     revision = rev if isinstance(rev, int) else client.revision_at(rev)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
-    with _open_output(file) as output, progress_bars() as progress:
+    with _TemporaryKeys() as left_out, _open_output(file) as output, progress_bars() as progress:
         task = progress.add_task("export", total=summary.count, note="")  # no text after the bar
         for kv in client.scan(prefix, revision=revision or summary.revision):
-            output.write(encode_line(kv))
+            if kv.lease:
+                left_out.add(kv.key)
+            else:
+                output.write(encode_line(kv))
             progress.advance(task)
         output.flush()
     if prefix and not summary.count:
@@ -60,8 +90,9 @@ def export(settings: Settings, prefix: bytes, file: str, *, rev: Moment) -> None
 def import_(settings: Settings, file: str) -> None:
     """Import exported keys from FILE or standard input.
 
-    Overwrites keys that already exist and prints the number imported. The import is not atomic: after a failure some
-    keys may have been written, whatever the exit code. It is safe to run again.
+    Overwrites keys that already exist and prints the number imported. A key that now has a TTL or a lease is left
+    alone, and named on standard error; finding that out needs permission to read. The import is not atomic: after a
+    failure some keys may have been written, whatever the exit code. It is safe to run again.
 
     \b
     Examples:
@@ -70,17 +101,27 @@ def import_(settings: Settings, file: str) -> None:
     """
     count = 0
     client = settings.connect()
-    with _open_input(file) as lines, progress_bars() as progress:
+    with _TemporaryKeys() as left_out, _open_input(file) as lines, progress_bars() as progress:
         task = progress.add_task("import", total=_file_size(lines), note="")
         try:
             for puts in batch_puts(parse_lines(lines)):
-                client.txn().then(*puts).commit()
-                count += len(puts)
+                count += _put_unless_temporary(client, puts, left_out)
                 if progress.tasks[task].total is not None:
                     progress.update(task, completed=lines.tell(), note=f"{count} keys")
         except LineError as error:
             raise click.UsageError(f"{error}; {count} keys were already imported") from None
     click.echo(count)
+
+
+def _put_unless_temporary(client: Client, puts: list[Put], left_out: _TemporaryKeys) -> int:
+    """Write the keys that have no lease, which a put would detach, and return their number."""
+    if client.txn().when(*(Compare.lease(put.key) == 0 for put in puts)).then(*puts).commit():
+        return len(puts)
+    if len(puts) == 1:
+        left_out.add(to_bytes(puts[0].key))
+        return 0
+    middle = len(puts) // 2
+    return sum(_put_unless_temporary(client, half, left_out) for half in (puts[:middle], puts[middle:]))
 
 
 def encode_line(kv: KeyValue) -> bytes:
@@ -106,7 +147,7 @@ def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:
     batch_bytes = 0
     for put in puts:
         key = to_bytes(put.key)
-        put_bytes = len(put.key) + len(put.value)
+        put_bytes = 2 * len(put.key) + len(put.value)  # the key is also compared
         if batch and (key in batch or len(batch) == TXN_OPERATIONS_MAX or batch_bytes + put_bytes > TXN_BYTES_MAX):
             yield list(batch.values())
             batch, batch_bytes = {}, 0

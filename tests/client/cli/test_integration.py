@@ -7,7 +7,7 @@ import sys
 from base64 import b64encode
 
 import pytest
-from kvclient import Client
+from kvclient import Client, Put
 from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
@@ -196,6 +196,34 @@ def test_export_import_round_trip(cli, client, tmp_path):
     assert cli.ok("import", str(file)) == b"2\n"
     assert [(item.key, item.value) for item in client.get("user/", prefix=True)] == [
         (item.key, item.value) for item in before
+    ]
+
+
+def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, client):
+    app = client.namespace("app/")
+    app.put("data", "1")
+    app.put("session", "1", ttl=600)
+    app.incr("rate", ttl=600)
+    with app.lock("job"), app.group("web").join(member_id="a"), app.election("chief").campaign("me"):
+        exported = cli("export", "app/")
+    assert exported.code == 0
+    for text in "5 temporary keys", "app/session", "app/rate", "app/job/", "app/web/a", "app/chief/":
+        assert text in error_line(exported.err)
+    app.delete("", prefix=True)
+    assert cli.ok("import", stdin=exported.out) == b"1\n"
+    assert [kv.key for kv in app.scan("")] == [b"data"]
+
+
+def test_import_does_not_make_a_temporary_key_permanent(cli, client):
+    keys = [b"k%03d" % number for number in range(200)]
+    temporary = keys[::17]
+    client.txn().then(*(Put(key, "old", ttl=600) for key in temporary)).commit()
+    result = cli("import", stdin=b"".join(b'{"key": "%s", "value": "new"}\n' % key for key in keys))
+    assert (result.code, result.out) == (0, b"188\n")
+    for text in "12 temporary keys", "k017", "2 more":
+        assert text in error_line(result.err)
+    assert [(kv.value, bool(kv.lease)) for kv in client.scan("")] == [
+        (b"old", True) if key in temporary else (b"new", False) for key in keys
     ]
 
 

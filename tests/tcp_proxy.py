@@ -66,14 +66,14 @@ class ProxiedConnection:
 
 
 class TcpProxy:
-    """Forwards to `target`. The next `new_connections_to_black_hole` connections pass no data at all."""
+    """Forwards new connections to `target`. The next `new_connections_to_black_hole` of them pass no data at all."""
 
     def __init__(self, target: str, *, bytes_per_s: float = inf, delay_s: float = 0.0) -> None:
         self.connections: list[ProxiedConnection] = []
         self.new_connections_to_black_hole = 0
         self.read_bytes = _READ_BYTES  # larger reads are cheaper, and make the flow less even
         self.forwarded_bytes = 0  # in both directions
-        self._target = target
+        self.target = target
         self._bytes_per_s = bytes_per_s
         self._delay_s = delay_s  # each way
         self._tasks: list[asyncio.Task[None]] = []
@@ -97,7 +97,7 @@ class TcpProxy:
 
     async def _serve(self, from_dialer: asyncio.StreamReader, dialer: asyncio.StreamWriter) -> None:
         with contextlib.closing(dialer), contextlib.suppress(OSError):
-            from_listener, listener = await asyncio.open_connection(*self._target.split(":"))
+            from_listener, listener = await asyncio.open_connection(*self.target.split(":"))
             connection = ProxiedConnection(dialer, listener)
             self.connections.append(connection)
             if self.new_connections_to_black_hole:

@@ -100,12 +100,11 @@ class ClientContext:
         self.preferred_endpoint_index = 0  # the endpoint to try first
         self.cluster = ClusterIdentity()
         self.check_connection: Callable[[socket.socket], None] | None = None
-        self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
         share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
         self.stall_timeout_s = (
             STALL_TIMEOUT_SINGLE_S
-            if self.single_endpoint
+            if len(self.endpoints) == 1 and refresh_interval_s is None
             else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
         )
         self.rng = random.Random()  # noqa: S311  # only for backoff jitter

@@ -84,7 +84,7 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
 
 
 def is_host_name(endpoint: str) -> bool:
-    """Return whether the host in `host:port` needs resolving, in which case it may stand for several servers."""
+    """Return whether the host in `host:port` needs resolving."""
     if endpoint.startswith(UNIX_SCHEME):
         return False
     try:

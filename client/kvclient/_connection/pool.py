@@ -205,9 +205,9 @@ class ConnectionPool:
                 self._token = None
             # The server did not act on the request, so a retry is as safe as if it had never been sent.
             return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
-        if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
-            # The host name may also resolve to a healthier node, so make the next call dial again. A connection that
-            # was only just opened is kept, which limits the rate of redialing.
+        if failure.code is Code.UNAVAILABLE:
+            # Behind a load balancer or a host name there may be a healthier node, so make the next call dial again. A
+            # connection that was only just opened is kept, which limits the rate of redialing.
             for connection in self.channels[failure.endpoint].connections:
                 if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
                     connection.drain()

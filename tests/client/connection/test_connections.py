@@ -107,6 +107,31 @@ async def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(vir
         assert ((await client.get("a")).version, len(await client.list_leases())) == (1, 1)
 
 
+@pytest.mark.kv_cluster(advertise_client="127.0.0.1:1")  # only the balancer can be reached
+@pytest.mark.parametrize("activity", ["lock", "watch", "put", "get", "grant"])
+async def test_client_of_a_balancer_leaves_a_node_that_is_cut_off(virtual_cluster, activity):
+    cut_off, healthy = virtual_cluster.followers
+    balancer, other = TcpProxy(virtual_cluster.endpoint(cut_off)), virtual_cluster.client(healthy)
+    async with (
+        balancer.listening() as address,
+        AsyncClient(address, timeout=10) as client,
+        AsyncExitStack() as stack,
+    ):
+        await client.put("a", "1")
+        if activity in ("lock", "watch"):
+            running = await stack.enter_async_context(client.lock("job") if activity == "lock" else client.watch("a"))
+        balancer.target = virtual_cluster.endpoint(healthy)
+        with virtual_cluster.isolated(cut_off):
+            if activity == "lock":
+                assert not await running.wait_until_lost(timeout=15)
+            elif activity == "watch":
+                await other.put("a", "2")
+                assert (await running.next(timeout=10)).value == b"2"
+            else:
+                await asyncio.sleep(5 * virtual_cluster.election_timeout_s)  # or a unary write's outcome is unknown
+                await CALLS[activity](client)
+
+
 @pytest.fixture
 def dns(monkeypatch) -> list[int]:
     """Return a list of ports for the test to fill. The name `cluster.test` resolves to 127.0.0.1 at each of them."""

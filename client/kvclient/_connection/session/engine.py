@@ -56,19 +56,18 @@ class SessionEngine:
 
     Args:
         endpoint: The initial server, used in error messages.
-        single_endpoint: Whether there is no other server to fail over to.
         rng: Source of backoff jitter.
         can_log_in: Whether the client has a password with which to replace a rejected authentication token.
     """
 
-    def __init__(self, *, endpoint: str, single_endpoint: bool, rng: Random, can_log_in: bool = False) -> None:
+    def __init__(self, *, endpoint: str, rng: Random, can_log_in: bool = False) -> None:
         self._can_log_in = can_log_in
         self._needs_login = False
         self.endpoint = endpoint
         # Limits the requests and bytes in flight on the stream.
         self._window = SendWindow()
         # Holds calls that were rejected as UNAVAILABLE. If such rejections persist, the client tries another server.
-        self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
+        self._backoff = BackoffQueue(rng=rng)
         self._stream_failure: Failure | None = None  # why the last stream failed; None while one is open
         self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
         self._writes = InFlightWrites()

@@ -235,12 +235,10 @@ class BackoffQueue:
     """Calls rejected as UNAVAILABLE, such as for lack of a leader, to retry together after an exponential backoff.
 
     Args:
-        single_endpoint: Whether there is no other server to fail over to if rejections continue.
         rng: Source of backoff jitter.
     """
 
-    def __init__(self, *, single_endpoint: bool, rng: Random) -> None:
-        self._failover_after_s = math.inf if single_endpoint else FAILOVER_AFTER_S
+    def __init__(self, *, rng: Random) -> None:
         self._rng = rng
         self._rounds = 0
         self.calls: list[PendingCall] = []
@@ -250,7 +248,7 @@ class BackoffQueue:
     def add(self, call: PendingCall, now: float) -> None:
         """Queue a rejected call, starting the retry and failover timers if necessary."""
         if self.no_leader_failover_at == math.inf and not self._rounds:
-            self.no_leader_failover_at = now + self._failover_after_s
+            self.no_leader_failover_at = now + FAILOVER_AFTER_S
         if not self.calls:
             self.retry_at = now + backoff_delay_s(self._rng, self._rounds)
             self._rounds += 1

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
 from kvclient._connection.context import ClientContext
-from kvclient._connection.endpoints import EndpointSelector, is_host_name
+from kvclient._connection.endpoints import EndpointSelector
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.process import start_task
@@ -54,11 +54,7 @@ class Pipeline:
             context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
         )
         self._engine = SessionEngine(
-            endpoint=self._selector.endpoint,
-            # A host name may resolve to several servers.
-            single_endpoint=context.single_endpoint and not is_host_name(context.endpoints[0]),
-            can_log_in=bool(context.credentials.user),
-            rng=context.rng,
+            endpoint=self._selector.endpoint, can_log_in=bool(context.credentials.user), rng=context.rng
         )
         self._stream: _SessionStream | None = None  # active, or still opening
         self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained

@@ -59,13 +59,10 @@ def txn(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
 
 
 class EngineDriver:
-    """Feeds stream events and time to an engine and delivers its results to the calls.
+    """Feeds stream events and time to an engine and delivers its results to the calls."""
 
-    With `single_endpoint`, the engine has no other server to fail over to.
-    """
-
-    def __init__(self, *, single_endpoint: bool = False) -> None:
-        self.engine = SessionEngine(endpoint=ENDPOINT, single_endpoint=single_endpoint, rng=Random(1))
+    def __init__(self) -> None:
+        self.engine = SessionEngine(endpoint=ENDPOINT, rng=Random(1))
         self.now = 1000.0
 
     def submit(self, *pending: PendingCall) -> None:

@@ -88,7 +88,7 @@ def test_unavailable_write_is_retried_with_the_same_sequence(driver, outcome_unk
 
 @pytest.mark.parametrize(("outcome_unknown", "kind"), [(False, errors.NoLeader), (True, errors.UnknownOutcome)])
 def test_write_rejected_until_its_deadline(outcome_unknown, kind):
-    driver = EngineDriver(single_endpoint=True)
+    driver = EngineDriver()
     call = put(deadline=2)
     driver.open_and_send(call)
     attempts = 1
@@ -102,7 +102,7 @@ def test_write_rejected_until_its_deadline(outcome_unknown, kind):
 
 def test_rejected_write_is_not_retried_near_its_deadline():
     """If the retry were still unanswered at the deadline, it would turn a definite failure into an unknown outcome."""
-    driver = EngineDriver(single_endpoint=True)
+    driver = EngineDriver()
     call = put(deadline=2)
     driver.open_and_send(call)
     driver.advance_clock(2 - WRITE_RETRY_MARGIN_S)
@@ -171,14 +171,12 @@ def test_unavailable_read_is_retried(driver):
     assert call.future.outcome is None  # the read succeeded and found no key
 
 
-def test_failover_from_leaderless_server_needs_another_endpoint():
-    for single_endpoint in (False, True):
-        driver = EngineDriver(single_endpoint=single_endpoint)
-        driver.open_and_send(put())
-        started_at = driver.now
-        while driver.now < started_at + FAILOVER_AFTER_S:
-            driver.reject(sequence=1, error=unavailable())
-            assert driver.disconnect_reason() is None
-            driver.advance_clock(0.25)
-            assert driver.take_batch() is not None
-        assert driver.disconnect_reason() is (None if single_endpoint else DisconnectReason.NO_LEADER)
+def test_failover_from_leaderless_server(driver):
+    driver.open_and_send(put())
+    started_at = driver.now
+    while driver.now < started_at + FAILOVER_AFTER_S:
+        driver.reject(sequence=1, error=unavailable())
+        assert driver.disconnect_reason() is None
+        driver.advance_clock(0.25)
+        assert driver.take_batch() is not None
+    assert driver.disconnect_reason() is DisconnectReason.NO_LEADER

@@ -92,6 +92,7 @@ class AsyncClient(Generic[V]):
             await client.put("greeting", "hello")
 
     The client connects on first use and is then bound to that event loop, until the loop closes or the process forks.
+    Meanwhile, a call from another loop raises RuntimeError and sends nothing.
     Calls started in the same loop iteration are sent in one message. A call cancelled before it is sent is never sent;
     a write cancelled later may still be applied.
     """
@@ -342,7 +343,7 @@ class AsyncClient(Generic[V]):
         if kv is None or (self._values is BYTES and not self.prefix):
             return kv  # type: ignore[return-value]  # the values are bytes
         key = kv.key.removeprefix(self.prefix)
-        value = decode_value(self._values, key, kv.value)
+        value = decode_value(self._values, key, kv.value, kv.lease)
         return KeyValue(key, value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
     async def get_many(
@@ -744,7 +745,9 @@ class AsyncClient(Generic[V]):
     # Leases and coordination
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLease:
-        """Grant a lease, and renew it until it is released. With asyncio, use `async with` or `await`.
+        """Create a lease that `with` or `acquire` grants, and that is then renewed until it is released.
+
+        For a key that expires, pass `ttl` to `put`, or use `grant_lease`.
 
         Args:
             ttl: Time to live in seconds, at least 1.

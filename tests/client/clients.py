@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from kvclient import AsyncClient, Client
+from kvclient.types import AsyncLease
 
 from tests.client.servers import EventLoop, shared_loop
 from tests.waiting import WAIT_S
@@ -28,12 +29,13 @@ class BlockingProxy:
 
         def call(*arguments, **options):
             result = attribute(*arguments, **options)
-            return self._wrap(self._loop.run(_await(result)) if inspect.isawaitable(result) else result)
+            is_awaited = inspect.isawaitable(result) and not isinstance(result, AsyncLease)  # which refuses that
+            return self._wrap(self._loop.run(_await(result)) if is_awaited else result)
 
         return call
 
     def _wrap(self, value):
-        is_async = type(value).__name__.startswith("Async") or hasattr(value, "__anext__")
+        is_async = any(cls.__name__.startswith("Async") for cls in type(value).__mro__) or hasattr(value, "__anext__")
         return BlockingProxy(self._loop, value) if is_async else value
 
     def __enter__(self):

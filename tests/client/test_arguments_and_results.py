@@ -221,6 +221,50 @@ def test_undecodable_value_names_its_key_and_spares_the_others(kv):
         kv.namespace("", values="yaml")
 
 
+HOLDERS = {
+    "lock": lambda typed: typed.lock("held"),
+    "reader": lambda typed: typed.rwlock("held").read(),
+    "writer": lambda typed: typed.rwlock("held").write(),
+    "semaphore": lambda typed: typed.semaphore("held", 2),
+    "election": lambda typed: typed.election("held").campaign("10.0.0.7:80"),
+    "election with a binary value": lambda typed: typed.election("held").campaign(b"\xff"),
+    "group": lambda typed: typed.group("held").join("7"),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("values", [JSON, TEXT, Codec(str, lambda raw: str(int(raw)))], ids=["json", "text", "own"])
+def test_typed_namespace_can_be_read_while_it_holds_something(kv, values, holder):
+    typed = kv.namespace("", values=values)
+    start = typed.put("data", "1").revision
+    with typed.watch("", prefix=True, prev_kv=True) as watch, typed.mirror("") as earlier_mirror:
+        with HOLDERS[holder](typed), typed.mirror("") as mirror:
+            stored = kv.get("", prefix=True)
+            listed = typed.get("", prefix=True)
+            assert (listed[0].value, [entry.key for entry in listed]) == ("1", [entry.key for entry in stored])
+            for entries in (
+                typed.scan(""),
+                typed.range("a", None),
+                typed.get_many([entry.key for entry in stored]),
+                [typed.get(entry.key) for entry in stored],
+                typed.txn().then(Get("", prefix=True)).commit().results[0],
+                [change.kv for change in typed.history("", prefix=True)],
+                [listed[0], *(difference.new for difference in typed.diff("", start, prefix=True))],
+                [listed[0], next(watch).kv],
+            ):
+                assert list(entries) == list(listed)
+            assert earlier_mirror.wait_for(stored.revision)
+            for each in mirror, earlier_mirror:
+                assert dict(each.items()) == {entry.key.decode(): entry.value for entry in listed}
+        assert next(watch).prev_kv == listed[1]
+
+
+def test_undecodable_value_on_a_lease_is_still_an_error(kv):
+    kv.put("held/1", "{", ttl=60)
+    with pytest.raises(UndecodableValue):
+        kv.namespace("", values=JSON).get("", prefix=True)
+
+
 def test_version():
     assert kvclient.__version__ == kvstore.__version__ == importlib.metadata.version("paxos-kvstore")
 

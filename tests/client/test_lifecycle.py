@@ -16,6 +16,7 @@ from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 from tests.api.frontend.helpers import serve
 from tests.client.connection.session.stream_servers import ignore_batch, stream_server
 from tests.client.servers import Hang, scripted_server, unused_endpoint
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until, until
 
 
@@ -157,6 +158,28 @@ def test_cancellation_takes_precedence_over_close(server, loop):
 
     server.lose_quorum()
     loop.run(scenario())
+
+
+@pytest.mark.parametrize("pipelined", [True, False])
+def test_calls_from_a_loop_for_each_request_are_applied_or_refused(pipelined):
+    """Flask runs its async views this way."""
+
+    def request(number: int) -> bool:
+        try:
+            asyncio.run(shared.put(f"request/{number}", ""))
+        except RuntimeError as error:
+            assert "nothing was sent" in str(error)  # noqa: PT017
+            return False
+        return True
+
+    with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
+        shared = AsyncClient(cluster.endpoints, timeout=WAIT_S, pipelined=pipelined)
+        with ThreadPoolExecutor(8) as pool:
+            outcomes = list(pool.map(request, range(200)))
+        assert request(200), "the client is free once the loops have closed"
+        asyncio.run(shared.close())
+        applied = {int(kv.key) for kv in client.namespace("request/").scan("")}
+    assert applied == {200} | {number for number, succeeded in enumerate(outcomes) if succeeded}
 
 
 def run_python(program: str, *arguments: str) -> str:

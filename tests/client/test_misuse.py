@@ -67,7 +67,7 @@ class Block:
 
 
 BLOCKS = {
-    "Lease": Block(lambda client: client.lease(600)),
+    "Lease": Block(lambda client: client.lease(600), waits_for_with=True),
     "Leadership": Block(lambda client: client.election("e", 600).campaign("me", timeout=0)),
     "GroupMember": Block(lambda client: client.group("g", 600).join()),
     "Watch": Block(lambda client: client.watch("k")),
@@ -118,8 +118,10 @@ async def test_asyncio_object_is_in_effect_or_has_no_truth_value(virtual_cluster
     thing = BLOCKS[name].create(client)
     assert type(thing) is CLASSES[f"Async{name}"]
     assert_not_in_effect(thing)
-    assert inspect.isawaitable(thing) is not BLOCKS[name].waits_for_with
-    if inspect.isawaitable(thing):
+    if BLOCKS[name].waits_for_with:
+        with pytest.raises(TypeError, match="await"):
+            await thing
+    else:
         assert await thing is thing
         assert thing
     async with thing:
@@ -128,6 +130,30 @@ async def test_asyncio_object_is_in_effect_or_has_no_truth_value(virtual_cluster
     assert not await client.list_leases()
     if not isinstance(thing, Mapping):
         assert_not_in_effect(thing)
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda client, lease: client.put("k", "v", lease=lease),
+        lambda client, lease: client.put("k", "v", lease=lease.lease_id),
+        lambda client, lease: client.namespace("app/").put("k", "v", lease=lease),
+        lambda client, lease: client.txn().then(Put("k", "v", lease=lease)).commit(),
+        lambda client, lease: client.txn().otherwise(Put("k", "v", lease)).commit(),
+        lambda client, lease: client.renew_lease(lease),
+    ],
+)
+def test_lease_spelled_as_in_python_etcd3_is_refused_instead_of_renewed_for_ever(client, server, use):
+    with pytest.raises(RuntimeError, match=r"ttl=2\).*grant_lease\(2\)"):
+        use(client, client.lease(2))
+    assert server.proposed_writes == 0
+
+
+async def test_lease_spelled_as_in_aetcd_is_refused_instead_of_renewed_for_ever(virtual_cluster):
+    client = virtual_cluster.client()
+    with pytest.raises(TypeError, match=r"ttl=2\).*grant_lease\(2\)"):
+        await client.put("k", "v", lease=await client.lease(2))
+    assert not await client.list_leases()
 
 
 def test_campaign_without_with_elects_one_leader(connect, server):
@@ -142,7 +168,8 @@ def test_campaign_without_with_elects_one_leader(connect, server):
 @pytest.mark.parametrize("name", ["Lease", "Leadership"])
 async def test_block_does_not_run_on_a_lease_that_was_lost_before_it(virtual_cluster, name):
     client = virtual_cluster.client()
-    holder = await (client.lease(3) if name == "Lease" else client.election("e", 3).campaign("me"))
+    holder = client.lease(3) if name == "Lease" else client.election("e", 3).campaign("me")
+    await holder.acquire()
     await client.revoke_lease(holder)
     await holder.wait_until_lost()
     with pytest.raises(kvclient.NotFound):

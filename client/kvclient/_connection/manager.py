@@ -24,7 +24,7 @@ from kvclient._connection.contention import Contention
 from kvclient._connection.context import ClientContext, remaining_s
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool, timeout_header
-from kvclient._connection.process import objects_to_reset_after_fork, start_task
+from kvclient._connection.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
 from kvclient._connection.retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
 from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
 from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
@@ -33,6 +33,8 @@ from kvclient.model.arguments import Duration
 from kvclient.model.results import EndpointStatus
 
 T = TypeVar("T")
+
+_new_lock = unpatched_by_gevent("_thread", "allocate_lock")
 
 
 class Dispatcher(Protocol):
@@ -52,6 +54,7 @@ class ConnectionManager:
     """Owns a client's connections, pipeline and background tasks.
 
     They belong to one event loop. After that loop has closed, and in a forked child, the next call creates new ones.
+    Until then, a call from any other loop is refused before it has any effect.
     """
 
     def __init__(self, context: ClientContext, *, pipelined: bool) -> None:
@@ -61,6 +64,7 @@ class ConnectionManager:
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
+        self._binding = _new_lock()  # the loops of several threads may try to take the client at once
         self.contended_keys: dict[bytes, Contention] = {}
         objects_to_reset_after_fork.add(self)
 
@@ -70,6 +74,10 @@ class ConnectionManager:
         Returns:
             The forgotten objects. A forked child keeps a reference to them, so that their finalizers do not run.
         """
+        self._binding = _new_lock()
+        return self._unbind()
+
+    def _unbind(self) -> object:
         inherited = (self._pool, self._pipeline, self._tasks)
         if self._pool is not None:
             self._pool.is_closed = True
@@ -83,23 +91,33 @@ class ConnectionManager:
         """Return the connection pool for the running event loop. Raises `ClientClosed` after `close`."""
         if self._closed:
             raise ClientClosed
-        self._check_loop()
-        if self._pool is None:
-            self._pool = ConnectionPool(self.context)
+        pool = self._pool
+        if pool is None or pool.loop is not asyncio.get_running_loop():
+            with self._binding:
+                self._leave_closed_loop()
+                pool = self._pool = ConnectionPool(self.context)
             if self.context.refresh_interval_s is not None:
                 self.spawn(self._refresh_endpoints(self.context.refresh_interval_s))
-        return self._pool
+        return pool
 
-    def _check_loop(self) -> None:
-        if self._pool is not None and self._pool.loop is not asyncio.get_running_loop():
-            if not self._pool.loop.is_closed():
-                raise RuntimeError("this AsyncClient is in use on another event loop; create one client per loop")
-            self.reset_after_fork()  # the connections of a closed loop are as unusable as those of a parent process
+    def check_loop(self) -> None:
+        """Raise RuntimeError if the client belongs to another event loop than the running one."""
+        pool = self._pool
+        if pool is not None and pool.loop is not asyncio.get_running_loop() and not pool.loop.is_closed():
+            raise RuntimeError(
+                "this AsyncClient is in use on another event loop, so nothing was sent; create one for each loop, or "
+                "share a blocking Client between threads"
+            )
+
+    def _leave_closed_loop(self) -> None:
+        self.check_loop()
+        if self._pool is not None and self._pool.loop.is_closed():
+            self._unbind()  # the connections of a closed loop are as unusable as those of a parent process
 
     def pipeline(self) -> Pipeline | None:
         """Return the pipeline, or None if calls must be unary. Raises `ClientClosed` after `close`."""
         pipeline = self._pipeline
-        if pipeline is None or not pipeline.loop.is_running():
+        if pipeline is None or pipeline.loop is not asyncio.get_running_loop():
             if self._closed:
                 raise ClientClosed
             if not self._pipelined:
@@ -127,7 +145,7 @@ class ConnectionManager:
         timeout_s = self.context.timeout_or_default(timeout_s)
         pipeline = self.pipeline()
         if pipeline is not None and self.can_pipeline(call):
-            loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
+            loop = pipeline.loop
             call.deadline, call.future = loop.time() + timeout_s, loop.create_future()
             pipeline.submit(call)
             try:
@@ -307,10 +325,11 @@ class ConnectionManager:
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a task that `close` will cancel. Raises `ClientClosed` after `close`."""
-        if self._closed:
+        try:
+            self.pool()  # binds the client to this loop
+        except (ClientClosed, RuntimeError):
             coroutine.close()
-            raise ClientClosed
-        self.pool()  # binds the client to this loop
+            raise
         task = start_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -322,7 +341,8 @@ class ConnectionManager:
 
     async def close(self) -> None:
         """Cancel background tasks, fail pending calls and close all connections."""
-        self._check_loop()
+        with self._binding:
+            self._leave_closed_loop()
         self._closed = True
         for task in self._tasks:
             task.cancel()

@@ -10,10 +10,10 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NoReturn, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -410,6 +410,20 @@ class AsyncLease(AsyncLeaseHolder):
     If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.
     """
 
-    def __await__(self) -> Generator[Any, None, Self]:
-        yield from self._enter().__await__()
-        return self
+    _truth_advice = "start it with acquire(), `with` or `async with`, and test is_held instead"
+
+    def __await__(self) -> NoReturn:
+        raise TypeError(self._misuse_message("cannot be awaited"))
+
+    def _require_keep_alive(self) -> KeepAlive:
+        if self._keep_alive is None:
+            raise RuntimeError(self._misuse_message("is not acquired yet"))
+        return self._keep_alive
+
+    def _misuse_message(self, problem: str) -> str:
+        # In python-etcd3 and aetcd, `lease(ttl)` grants a lease that nothing renews.
+        ttl_s = self._ttl_s
+        return (
+            f"lease({ttl_s}) {problem}; for a key that expires, write put(key, value, ttl={ttl_s}) or use "
+            f"grant_lease({ttl_s}); for a lease that is renewed until it is released, use a with block or acquire()"
+        )

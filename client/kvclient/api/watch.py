@@ -447,6 +447,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             ClientClosed: If the client was closed.
             UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
         """
+        self._connections.check_loop()
         if self._is_start_overdue and self._task is None and not self._is_closed:
             raise RuntimeError(
                 "the watch was not started, and would miss the changes made since watch() was called; write "
@@ -464,6 +465,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
 
     async def close(self) -> None:
         """Cancel the watch, waking any task that is waiting for an event."""
+        self._connections.check_loop()
         self._is_closed = True
         if self._task is not None:
             await self._task.stop()

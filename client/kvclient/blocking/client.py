@@ -604,13 +604,15 @@ class Client(Blocking[AsyncClient[V]]):
     # Leases and coordination
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> Lease:
-        """Grant a lease, and renew it until it is released. With asyncio, use `async with` or `await`.
+        """Create a lease that `with` or `acquire` grants, and that is then renewed until it is released.
+
+        For a key that expires, pass `ttl` to `put`, or use `grant_lease`.
 
         Args:
             ttl: Time to live in seconds, at least 1.
             timeout: Time limit for granting or revoking the lease, in seconds.
         """
-        return started(Lease(self._inner.lease(ttl, timeout=timeout), self._run))
+        return Lease(self._inner.lease(ttl, timeout=timeout), self._run)
 
     def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that, unlike one from `lease`, is not renewed automatically.

@@ -77,11 +77,17 @@ def encode_value(codec: Codec[V], value: V | str) -> bytes:
         raise TypeError(f"{error}; for such values, create the client with values=kvclient.JSON") from None
 
 
-def decode_value(codec: Codec[V], key: bytes, raw: bytes) -> V:
-    """Decode the value of `key`, or raise `UndecodableValue`."""
+def decode_value(codec: Codec[V], key: bytes, raw: bytes, lease: int = 0) -> V:
+    """Decode the value of `key`, which is attached to `lease`, or raise `UndecodableValue`.
+
+    Locks and elections share their keys, `NAME/<lease id in hex>`, with etcd's clients and so ignore the codec. If it
+    rejects such a value, the result is text. Leaving the key out would falsify counts, limits and watches.
+    """
     try:
         return codec.decode(raw)
     except Exception as error:
+        if lease and key.rpartition(b"/")[2] == b"%x" % lease:
+            return cast("V", raw.decode(errors="backslashreplace"))
         message = f"cannot decode the value of {to_printable(key)}, which starts with {raw[:40]!r}: {error}"
         raise UndecodableValue(message, key, raw) from error
 
@@ -106,7 +112,9 @@ def holds_value(codec: Codec[V], kv: KeyValue, value: V | str) -> bool:
 
 def decode_kv(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
     """Decode the value in `kv`."""
-    return cast("KeyValue[V]", kv if codec is BYTES else _replace(kv, value=decode_value(codec, kv.key, kv.value)))
+    if codec is not BYTES:
+        kv = _replace(kv, value=decode_value(codec, kv.key, kv.value, kv.lease))
+    return cast("KeyValue[V]", kv)
 
 
 def decode_range(codec: Codec[V], result: RangeResult, *, keys_only: bool = False) -> RangeResult[V]:

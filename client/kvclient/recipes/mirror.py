@@ -10,7 +10,7 @@ import math
 from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from copy import copy
-from typing import Any, Final, Generic, Self
+from typing import Any, Final, Generic, Self, TypeAlias
 
 from kvclient._connection import calls
 from kvclient._connection.context import remaining_s
@@ -32,18 +32,20 @@ _POLL_INTERVAL_S: Final = 0.005
 _RETRY_INTERVAL_S: Final = 0.1
 _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
 
+_Stored: TypeAlias = tuple[bytes, int]  # a value and its lease
+
 
 class MirrorSnapshot(Mapping[str, V]):
     """The unchanging contents of a `Mirror` at one `revision`."""
 
-    def __init__(self, values: dict[str, bytes], revision: int, codec: Codec[V] | None = None) -> None:
+    def __init__(self, values: dict[str, _Stored], revision: int, codec: Codec[V] | None = None) -> None:
         self._values = values
         self._codec = check_codec(codec)
         self.revision = revision
 
     def __getitem__(self, key: Text) -> V:
         # Decoding at each read gives every reader its own object, and confines a bad value's error to its key.
-        return decode_value(self._codec, to_bytes(key), self._values[_decode(key) if isinstance(key, bytes) else key])
+        return decode_value(self._codec, to_bytes(key), *self._values[_decode(key) if isinstance(key, bytes) else key])
 
     def __contains__(self, key: object) -> bool:
         return (_decode(key) if isinstance(key, bytes) else key) in self._values
@@ -81,7 +83,7 @@ class MirrorUpdater(Generic[V]):
         self._prefix = to_bytes(prefix)
         self._interval_s = interval_s
         self._timeout_s = timeout_s
-        self._values: dict[str, bytes] = {}
+        self._values: dict[str, _Stored] = {}
         self._revision = 0
         self._cluster_id = 0
         self._task: asyncio.Task[None] | None = None
@@ -108,6 +110,7 @@ class MirrorUpdater(Generic[V]):
 
     async def close(self) -> None:
         """Stop the background task."""
+        self._connections.check_loop()
         self._is_closed = True
         if self._task is not None and self._connections.is_running(self._task):
             self._task.cancel()
@@ -142,14 +145,14 @@ class MirrorUpdater(Generic[V]):
     async def _list(self, *, deadline: float = math.inf) -> None:
         started_at, previous = clock(), self.snapshot
         scan = calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)  # 0 means the newest revision
-        values: dict[str, bytes] = {}
+        values: dict[str, _Stored] = {}
         revision = cluster_id = 0
         while scan.next_page_call is not None:
             timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
             # Any cluster may serve the first page (`cluster_id` is 0), but the rest must come from the same cluster.
             page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
             revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
-            values.update((self._relative_key(kv.key), kv.value) for kv in scan.consume_page(page))
+            values.update((self._relative_key(kv.key), (kv.value, kv.lease)) for kv in scan.consume_page(page))
         if self.snapshot is previous:  # otherwise a concurrent `start` was faster
             self._cluster_id = cluster_id
             self._publish(values, revision)
@@ -201,10 +204,10 @@ class MirrorUpdater(Generic[V]):
             if event.kv is None:
                 values.pop(self._relative_key(event.key), None)
             else:
-                values[self._relative_key(event.key)] = event.kv.value
+                values[self._relative_key(event.key)] = event.kv.value, event.kv.lease
         self._publish(values, events[-1].revision)
 
-    def _publish(self, values: dict[str, bytes], revision: int) -> None:
+    def _publish(self, values: dict[str, _Stored], revision: int) -> None:
         self._values, self._revision = values, revision
         self.snapshot = MirrorSnapshot(values, revision, self._codec)
 

@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OlderFormat
+from kvstore.before_1_0.formats import is_from_development_build
 from kvstore.system import platform
 from kvstore.system.safe_paths import check_leftovers, resolve_directory
-from kvstore.system.sqlite import is_from_development_build
 
 logger = logging.getLogger(__name__)
 

@@ -27,16 +27,16 @@ from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.urls import Location, StorageRefused, Version, Warn, temporary_file
+from kvstore.before_1_0 import queue_steps
+from kvstore.before_1_0.increments import cut_increment
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
-from kvstore.state.apply import decode_batch, is_obsolete
-from kvstore.state.operations.increment import cut_increment
+from kvstore.state.apply import decode_batch
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
-from kvstore.system.versions import QUEUES_VERSION
 
 MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
@@ -431,16 +431,10 @@ def batch_time_ms(encoded: bytes) -> int:
     return decode_batch(value.data).origin.time_ms if isinstance(value, Payload) else 0
 
 
-def has_obsolete_step(segment: LogReadResponse) -> bool:
-    """Return whether a segment has a queue step that only an earlier release can replay."""
-    for value in map(decode_value, segment.values):
-        if isinstance(value, Payload):
-            batch = decode_batch(value.data)
-            if batch.version >= QUEUES_VERSION:  # so are all later ones
-                return False
-            if is_obsolete(batch):
-                return True
-    return False
+def is_replayable(segment: LogReadResponse) -> bool:
+    """Return whether this release can apply all commands of a segment."""
+    values = map(decode_value, segment.values)
+    return not queue_steps.any_step_in(decode_batch(value.data) for value in values if isinstance(value, Payload))
 
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:

@@ -41,7 +41,7 @@ from kvstore.admin.archive import (
     Span,
     batch_time_ms,
     check_base_name,
-    has_obsolete_step,
+    is_replayable,
     list_files,
     read_segment,
     runs_of,
@@ -468,8 +468,8 @@ class Archiver(Collector):
                 )
             else:
                 segment = read_segment(self._location, file, present.header.cluster_id)
-                if has_obsolete_step(segment):  # so that a new base is due
-                    raise UnusableBackup(f"{self._location.describe(file.name)} has queue steps of an earlier release")
+                if not is_replayable(segment):  # so that a new base is due
+                    raise UnusableBackup(f"{self._location.describe(file.name)} needs an earlier build to replay")
                 runs = runs_of(segment)
         except UnusableBackup as error:
             return _Verdict(version, str(error))

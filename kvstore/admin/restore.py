@@ -23,6 +23,7 @@ from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, 
 from kvstore.acceptor_log.errors import OlderFormat
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.api.maintenance import BackupTrailer
+from kvstore.before_1_0.formats import is_from_development_build
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.peers.snapshot.stream import (
     Frame,
@@ -45,7 +46,7 @@ from kvstore.state.restore import describe_restored_backup, prepare_for_restore
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
 from kvstore.system import platform
-from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_from_development_build
+from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _SCRATCH_PREFIX: Final = "state.db.restoring-"

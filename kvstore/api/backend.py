@@ -179,9 +179,6 @@ class Backend(StateBackend, Protocol):
     def time_ms(self) -> int:
         """Return the cluster's Unix time (see `kvstore.replica.cluster_clock`)."""
 
-    def steady_ms(self) -> int:
-        """Return the time on the steady clock (see `kvstore.state.steady_clock`)."""
-
     async def read_log(self, first_slot: int) -> LogReadResponse:
         """Return a page of applied slots from `first_slot` on. Of the header, only the revision is set."""
 

@@ -71,7 +71,7 @@ _LEASE_RENEWAL_INTERVAL_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
 
 
-async def watch_events(
+async def _watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
 ) -> AsyncGenerator[WatchResponse]:
     """Create watches and yield their event responses, until a compaction or a lost permission cancels one of them."""
@@ -244,7 +244,7 @@ class WaitQueues(Service):
             WatchCreateRequest(key=key, start_revision=after + 1, filters=[WatchCreateRequest.NOPUT])
             for key in (predecessor, own)
         ]
-        deletions = watch_events(self._watches, creates, context)
+        deletions = _watch_events(self._watches, creates, context)
         with suppress(TimeoutError):
             async with aclosing(deletions), asyncio.timeout(None) as interrupt:
                 self._blocked[interrupt] = context.credential, own
@@ -400,7 +400,7 @@ class ElectionService:
             if leader_key:
                 yield first
             del first
-            async with aclosing(_by_revision(watch_events(self._watches, [create], context))) as revisions:
+            async with aclosing(_by_revision(_watch_events(self._watches, [create], context))) as revisions:
                 async for header, events in revisions:
                     response = await self._leader_if_changed(name, leader_key, header, events, context)
                     if response is not None:

@@ -28,7 +28,7 @@ _CODE_LABELS: Final[dict[int, str]] = {
 }
 _SERVER_STREAMS: Final = ("KV/RangeStream", "Maintenance/Snapshot", "Election/Observe", "Health/Watch")
 # These methods can wait indefinitely on a healthy node, so their latency is not recorded.
-_WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign", "QueueWait")
+_WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign")
 _PATH_BY_REQUEST_KIND: Final[dict[str | None, str]] = {
     "range": "/etcdserverpb.KV/Range",
     "put": "/etcdserverpb.KV/Put",

@@ -5,7 +5,7 @@ from inspect import isasyncgenfunction
 from typing import Any
 
 from google.protobuf.message import Message
-from kvproto import callers_pb2, history_pb2, log_pb2, queue_pb2, upgrade_pb2
+from kvproto import callers_pb2, history_pb2, log_pb2, upgrade_pb2
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
@@ -23,7 +23,6 @@ from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.method import BatchHandler, Method, Policy
 from kvstore.api.metrics import RequestMetrics
-from kvstore.api.queues import QueueService
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
@@ -32,17 +31,12 @@ SESSION_PATH = "/kvstore.session.v1.Session/Stream"
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
 
-_PACKAGES = ETCD_PACKAGES | {
-    own.DESCRIPTOR.package: own for own in (callers_pb2, history_pb2, log_pb2, queue_pb2, upgrade_pb2)
-}
+_PACKAGES = ETCD_PACKAGES | {own.DESCRIPTOR.package: own for own in (callers_pb2, history_pb2, log_pb2, upgrade_pb2)}
 
 _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     "/etcdserverpb.KV/RangeStream": (rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse),
     "/etcdserverpb.KV/Compact": (rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse),
     "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
-    "/kvstore.queue.v1.Queue/QueueStats": (queue_pb2.QueueRequest, queue_pb2.QueueStatsResponse),
-    "/kvstore.queue.v1.Queue/QueueWait": (queue_pb2.QueueWaitRequest, queue_pb2.QueueWaitResponse),
-    "/kvstore.queue.v1.Queue/QueueList": (queue_pb2.QueueListRequest, queue_pb2.QueueListResponse),
     SESSION_PATH: (ClientBatch, ServerBatch),
 }
 """The request and response classes that are not named after their method."""
@@ -84,7 +78,6 @@ def all_methods(
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
-    jobs = QueueService(backend, watches)
     methods = (
         _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts, gets),  # encodes a large response in parts
         _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, writes),
@@ -142,9 +135,6 @@ def all_methods(
         _method("/kvstore.history.v1.History/StampList", Policy.USER, history.stamp_list),
         _method("/kvstore.history.v1.History/RevisionAt", Policy.USER, history.revision_at),
         _method("/kvstore.history.v1.History/Usage", Policy.ROOT, history.usage),
-        _method("/kvstore.queue.v1.Queue/QueueStats", Policy.USER, jobs.stats),
-        _method("/kvstore.queue.v1.Queue/QueueWait", Policy.USER, jobs.wait),
-        _method("/kvstore.queue.v1.Queue/QueueList", Policy.USER, jobs.list_jobs),
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect

@@ -7,7 +7,7 @@ server, the simulator and the tests all run the same recovery.
 
 import logging
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
+
+from kvproto.command_pb2 import CommandBatch
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
@@ -30,6 +32,7 @@ from kvstore.acceptor_log.meta import LogMetadata
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.acceptor_log.records import decode_value, encode_value
 from kvstore.acceptor_log.types import RecoveredLog
+from kvstore.before_1_0 import queue_steps
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
@@ -40,14 +43,13 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
 from kvstore.replica.stopwatch import Downtime
-from kvstore.state.apply import decode_batch, is_obsolete
+from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
-from kvstore.state.errors import ObsoleteCommand, StateCorrupt, StateFailed, StateFormatError
+from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
 from kvstore.state.store import Store
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
-from kvstore.system.versions import QUEUES_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -374,8 +376,8 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     for slot, vote in sorted(recovered.accepted.items()):  # before any vote, so that the earlier release still starts
-        if _is_obsolete(vote.value):
-            raise StateFormatError(str(ObsoleteCommand(slot, revision=store.revision)))
+        if queue_steps.any_step_in(_batches_in([vote.value])):
+            raise StateFormatError(queue_steps.refusal(slot, revision=store.revision))
     # After a restore, the loss of the log or an upgrade, or after a crash while applied slots still waited for the log.
     if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
@@ -387,20 +389,15 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     return log.recover(from_slot=applied_end)
 
 
-def _is_obsolete(value: Value) -> bool:
-    return isinstance(value, Payload) and is_obsolete(decode_batch(value.data))
+def _batches_in(values: Iterable[Value]) -> Iterator[CommandBatch]:
+    return (decode_batch(value.data) for value in values if isinstance(value, Payload))
 
 
 def _is_replayable(log: AcceptorLog, start: Slot, end: Slot) -> bool:
     """Return whether peers can catch up on [start, end): each slot has a record, which this release can apply."""
     while start < end:
         page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
-        if not page:
-            return False
-        # Versions only rise, so a page that begins with a current batch is not decoded.
-        first = page[0].value
-        may_be_obsolete = not isinstance(first, Payload) or decode_batch(first.data).version < QUEUES_VERSION
-        if may_be_obsolete and any(_is_obsolete(entry.value) for entry in page):
+        if not page or queue_steps.any_step_in(_batches_in(entry.value for entry in page)):
             return False
         start = Slot(page[-1].slot + 1)
     return True

@@ -13,10 +13,10 @@ from typing import Final
 from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.types import AcceptorId, Configuration
-from kvstore.state.steady_clock import PLAUSIBLE_FROM_MS
 
 _TOLERANCE_MS: Final = 1000  # within this, a node prefers its own clock, whose reading no network has delayed
 _RESET_MS: Final = 60_000  # a smaller lead of the stamps is waited out
+_PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000  # 2026: an earlier reading is from a clock that was never set
 
 
 class ClusterClock:
@@ -47,13 +47,12 @@ class ClusterClock:
         """Return the Unix time on this node's own clock."""
         return max(0, int(self._wall() * 1000))
 
-    def monotonic_ms(self) -> int:
-        """Return the time since the machine booted."""
+    def _monotonic_ms(self) -> int:
         return int(self._monotonic() * 1000)
 
     def on_peer_reading(self, peer: AcceptorId, time_ms: int) -> None:
         """Record a peer's `local_ms`."""
-        self._offsets_ms[peer] = time_ms - self.monotonic_ms()
+        self._offsets_ms[peer] = time_ms - self._monotonic_ms()
 
     def now_ms(self, configuration: Configuration) -> int:
         """Return the cluster's Unix time, or the local one while fewer than a majority of the clocks are known."""
@@ -62,17 +61,17 @@ class ClusterClock:
     def stamp(self, origin: Origin, configuration: Configuration, *, latest_ms: int) -> None:
         """Write the time into a batch. Order a reset if the state's time, `latest_ms`, is far ahead of a majority."""
         origin.time_ms, upper_ms = self._read(configuration)
-        if upper_ms is not None and PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
+        if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
             origin.time_ms, origin.resets_time = upper_ms, True
         if len(configuration.voters) == 1:
-            origin.uptime_ms, origin.boot_id = self.monotonic_ms(), self._boot_id
+            origin.uptime_ms, origin.boot_id = self._monotonic_ms(), self._boot_id
 
     def since_ms(self, origin: Origin) -> int:
         """Return the time since an earlier process stamped a batch as sole voter, or less if that is uncertain.
 
         The wall clock may have been set forward, so it decides only if no lease can have a live holder.
         """
-        uptime_ms = self.monotonic_ms()
+        uptime_ms = self._monotonic_ms()
         if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:
             return uptime_ms - origin.uptime_ms
         wall_ms = max(0, self.local_ms() - origin.time_ms)
@@ -85,7 +84,7 @@ class ClusterClock:
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
         """Return the cluster's time and, if known, one that neither this clock nor those of a majority have passed."""
-        local_ms, monotonic_ms, offsets = self.local_ms(), self.monotonic_ms(), self._offsets_ms
+        local_ms, monotonic_ms, offsets = self.local_ms(), self._monotonic_ms(), self._offsets_ms
         readings = [offsets[voter] + monotonic_ms for voter in configuration.voters if voter in offsets]
         readings.append(local_ms)
         if len(readings) < (majority := configuration.quorum_size):

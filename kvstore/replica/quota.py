@@ -15,7 +15,6 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.write_queue import ProposedBatch
-from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import Store
 
@@ -36,19 +35,16 @@ class Quota:
     def limit(self, batch: CommandBatch, *, unapplied: Collection[ProposedBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
-        index_quota = inf if config.index_quota_bytes is None else config.index_quota_bytes
         has_alarm = store.alarms.active and any(alarm.alarm == NOSPACE for alarm in store.alarms.all())
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
         if has_alarm and not any(map(_may_end_alarm, unapplied)):
-            _reject_without_logging_values(batch, store.key_index)
-            batch.quota_room.is_overdrawn = self._is_overdrawn(index_quota)
+            _reject_without_logging_values(batch)
             return
         room_bytes = self.room_bytes(unapplied, now)
         if room_bytes == inf:
             return
         batch.quota_room.member_id = node_id_of(config.acceptor_id) if config.raises_quota_alarm else 0
         batch.quota_room.size_bytes = max(0, int(room_bytes))
-        batch.quota_room.is_overdrawn = room_bytes <= 0 and self._is_overdrawn(index_quota)
 
     def room_bytes(self, unapplied: Collection[ProposedBatch], now: float) -> float:
         """Return what the next batch may add, which is infinite while no quota is near."""
@@ -71,18 +67,13 @@ class Quota:
         config, index_bytes = self._config, self._store.index_size_in_use_bytes()
         return self._size_bytes / (config.quota_bytes or inf), index_bytes / (config.index_quota_bytes or inf)
 
-    def _is_overdrawn(self, index_quota: float) -> bool:
-        """Return whether the steps of queues, which go on at a quota, have added as much again."""
-        store, quota = self._store, self._config.quota_bytes or inf
-        return store.size_in_use_bytes() > 2 * quota or store.index_size_in_use_bytes() > 2 * index_quota
-
 
 def _may_end_alarm(proposal: ProposedBatch) -> bool:
     entries = proposal.batch.entries
     return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in entries)
 
 
-def _reject_without_logging_values(batch: CommandBatch, index: KeyIndex) -> None:
+def _reject_without_logging_values(batch: CommandBatch) -> None:
     """Keep clients that retry during NOSPACE from filling the logs, which would leave no room for deletes.
 
     The writes must still be applied, because a retry may have a cached response. A room of 0 makes sure that the others
@@ -90,4 +81,4 @@ def _reject_without_logging_values(batch: CommandBatch, index: KeyIndex) -> None
     """
     batch.quota_room.SetInParent()
     for entry in batch.entries:
-        drop_values(entry, index)
+        drop_values(entry)

@@ -60,7 +60,6 @@ from kvstore.replica.messages import (
 from kvstore.replica.quota import Quota
 from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
-from kvstore.replica.steady_time import SteadyTime
 from kvstore.replica.steps import (
     CheckpointState,
     FetchSnapshot,
@@ -122,7 +121,6 @@ class Replica:
         downtime: Downtime | None,
     ) -> None:
         self._clock = clock
-        self._steady = SteadyTime(clock, store, stall_s=paxos.config.election_timeout_s) if clock else None
         self._paxos = paxos
         self.store = store
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
@@ -374,7 +372,6 @@ class Replica:
         self._handover.run(now)
         if self._corruption is not None:
             return
-        self._keep_steady_time(now)
         self.health.run(now, waiting_for_disk_since=min(self._log_queue.syncing_since, self._checkpointing_since))
         if self._paxos.leadership_changed or self._is_replaying:
             return
@@ -388,19 +385,6 @@ class Replica:
         """Whether this node, as the only voter, has yet to apply the batches of its previous run."""
         downtime = self._proposals.stopwatch.downtime
         return downtime is not None and self.store.applied_end < downtime.batches_end
-
-    def _keep_steady_time(self, now: float) -> None:
-        steady, paxos, configuration = self._steady, self._paxos, self.membership.configuration
-        if steady is None:
-            return
-        steady.note_running()
-        steady.follow(configuration, is_leader=paxos.is_leader)
-        if not paxos.is_leader:
-            return
-        steady.note_leading(paxos.ballot.round, configuration)
-        is_idle = not self._proposals.in_flight and paxos.decided_end == self.store.applied_end
-        if is_idle and paxos.proposal_capacity and steady.needs_batch(configuration):
-            self._proposals.propose_entries([], now)
 
     def _dispatch_requests(self, now: float) -> None:
         """Propose in order of priority: a membership change, client writes, then no-ops. A follower forwards instead.
@@ -583,20 +567,12 @@ class Replica:
         self._maintenance.on_applied(now, size_bytes=size_bytes)
         self._proposals.stopwatch.on_decided(decided, now)
         self._leases.send_replies()
-        if self._steady is not None:
-            self._steady.follow(self.membership.configuration, is_leader=self._paxos.is_leader)
 
     def time_ms(self) -> int:
         """Return the Unix time that this node would stamp a batch with."""
         return 0 if self._clock is None else self._clock.now_ms(self.membership.configuration)
 
-    def steady_ms(self) -> int:
-        """Return the time on the steady clock."""
-        return self._steady.now_ms(self.membership.configuration) if self._steady else self.store.steady.now_ms
-
     def _stamp_time(self, origin: Origin) -> None:
-        if self._steady is not None:
-            self._steady.stamp(origin, self.membership.configuration)
         if self._clock is not None:
             self._clock.stamp(origin, self.membership.configuration, latest_ms=self.store.stamps.time_ms)
 

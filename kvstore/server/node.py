@@ -358,10 +358,6 @@ class Node(ClientRequests):
         """Return the cluster's Unix time."""
         return self.replica.time_ms()
 
-    def steady_ms(self) -> int:
-        """Return the time on the steady clock."""
-        return self.replica.steady_ms()
-
     async def read_log(self, first_slot: int) -> LogReadResponse:
         """Return a page of applied slots from `first_slot` on."""
         store = self.replica.store

@@ -15,7 +15,6 @@ from kvproto.etcd.rpc_pb2 import (
     DeleteRangeResponse,
     PutRequest,
     PutResponse,
-    QueueOp,
     RangeRequest,
     RangeResponse,
     RequestOp,
@@ -88,15 +87,10 @@ def response_of(result: Reply | None, *, prev_kv: bool = True) -> Response | Non
             return Response(result.header.revision, _key_values(before))
         case DeleteRangeResponse():
             return Response(result.header.revision, _key_values(result.prev_kvs), result.deleted)
-        case TxnResponse() if not result.responses[0].HasField("response_queue"):
+        case TxnResponse():
             return Response(result.header.revision, _previous_key_values(result), succeeded=result.succeeded)
         case _:
             return None
-
-
-def queue_step_of(entry: Entry) -> QueueOp | None:
-    """Return the queue operation in a transaction, if it has one."""
-    return next((each.request_queue for each in entry.txn.success if each.HasField("request_queue")), None)
 
 
 def action_of(entry: Entry) -> Action | EndLease | NoKeyChange:

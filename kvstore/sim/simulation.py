@@ -23,7 +23,6 @@ from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.simulation_config import SimulationConfig
 from kvstore.sim.workloads.access import USERS, manage_access
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
-from kvstore.sim.workloads.jobs import use_queue
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World
 
@@ -202,9 +201,6 @@ class Simulation:
             )
             self._workers += holder.clients
             holder.run()
-        for number in range(1, self.config.job_workers + 1):
-            self._workers.append(client := self.world.add_client(f"jobs{number}"))
-            client.run(use_queue(client, timeout_s=timeout_s))
         if self.config.uses_auth:
             self._start_access_control(timeout_s)
         self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))

@@ -51,7 +51,6 @@ class SimulationConfig:
         safety_phase_s: How long faults occur, before the cluster is healed and must recover.
         clients: Number of clients, including the `lease_holders`, which use etcd's TTL leases and locks.
         think_time_s: A client's mean pause between operations.
-        job_workers: Number of further clients, which use a job queue.
         uses_auth: Whether an operator switches authentication on, and changes permissions.
         heal_majority_only: Whether a minority may stay faulty after the safety phase.
         await_lease_expiry: Whether the run lasts until all TTL leases have expired.
@@ -64,7 +63,6 @@ class SimulationConfig:
     keys: int
     think_time_s: float
     lease_holders: int = _LEASE_HOLDERS
-    job_workers: int = 0
     uses_auth: bool = False
     heal_majority_only: bool = False
     await_lease_expiry: bool = True
@@ -118,7 +116,6 @@ class SimulationConfig:
             # The divisor is roughly the number of operations in the run.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=not changes_members and rng.random() < 0.3,
-            job_workers=0 if membership_profile else seeded_rng(seed, "jobs").choice((0, 0, 0, 2)),
             uses_auth=not membership_profile and seeded_rng(seed, "auth").random() < _AUTH_CHANCE,
             await_lease_expiry=seeded_rng(seed, "end").random() < _AWAIT_LEASE_EXPIRY_CHANCE,
         )

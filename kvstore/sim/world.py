@@ -18,7 +18,6 @@ from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConf
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
-from kvstore.sim.checkers.jobs import check_queue
 from kvstore.sim.checkers.leases import ClockReadings, LockChecker
 from kvstore.sim.checkers.membership import ReconfigurationChecker
 from kvstore.sim.checkers.post_run import PostRunChecker, SerializableRead
@@ -408,7 +407,6 @@ class World:
             events = checker.watch_events()
             for watcher in self.watchers:
                 watcher.check(events)
-            check_queue(checker.queue_steps(), self.invariant_tracker)
             checker.check_lock(self.lock_checker)
             for machine in self.machines.values():
                 if machine.is_up:

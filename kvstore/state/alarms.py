@@ -63,12 +63,6 @@ class AlarmTable(Alarms):
         self._index = index
         self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
         self._leader_id = 0
-        self._is_quota_overdrawn = False
-
-    @property
-    def is_overdrawn(self) -> bool:
-        """Whether the current batch found the store at twice a quota, or disks are nearly full."""
-        return self._is_quota_overdrawn or bool(self.active and self.members_out_of_disk)
 
     @property
     def blocks_all_writes(self) -> bool:
@@ -86,10 +80,9 @@ class AlarmTable(Alarms):
 
     def begin_batch(self, batch: CommandBatch) -> None:
         """Limit the batch's commands to the room that the leader found under its quota."""
-        self._room_bytes, self._is_quota_overdrawn = None, False
+        self._room_bytes = None
         if batch.HasField("quota_room"):
             self._room_bytes, self._leader_id = batch.quota_room.size_bytes, batch.quota_room.member_id
-            self._is_quota_overdrawn = batch.quota_room.is_overdrawn
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""
@@ -113,7 +106,7 @@ class AlarmTable(Alarms):
         kinds = [alarm for _, alarm in self.active]
         if command in _BLOCKED_BY_CORRUPT and self.blocks_all_writes:
             raise CorruptCluster
-        size_bytes = added_bytes(entry, self._index, exempts_finish=not self.is_overdrawn)
+        size_bytes = added_bytes(entry, self._index)
         if not size_bytes:
             return
         if NOSPACE in kinds or _DISK_NOSPACE in kinds:

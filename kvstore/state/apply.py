@@ -25,17 +25,15 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.before_1_0 import queue_steps
 from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.draft import Draft
-from kvstore.state.errors import LeaseNotFound, ObsoleteCommand, RequestRejected, UnknownCommand
+from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.increment import execute_increment
-from kvstore.state.operations.queue import has_queue_step
 from kvstore.state.put_batch import split_entry
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (
@@ -51,7 +49,6 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamper
 from kvstore.state.txn import (
-    apply_lone_extension,
     check_key_exists_if_required,
     check_put_lease,
     execute_delete_range,
@@ -61,17 +58,11 @@ from kvstore.state.txn import (
     plan_txn,
 )
 from kvstore.state.validation import check_delete_range, check_put, check_txn
-from kvstore.system.versions import QUEUES_VERSION
 
 
 def decode_batch(data: bytes) -> CommandBatch:
     """Decode the value of a slot."""
     return CommandBatch.FromString(data)
-
-
-def is_obsolete(batch: CommandBatch) -> bool:
-    """Return whether applying a batch may raise `ObsoleteCommand`."""
-    return batch.version < QUEUES_VERSION and any(has_queue_step(entry.txn) for entry in batch.entries)
 
 
 class Executor:
@@ -97,10 +88,7 @@ class Executor:
         self._sessions = sessions
         self._limits = limits
         self._budget = budget
-        # These describe the current batch; see `Draft`.
-        self.now_ms = 0
-        self.resumed_ms = 0
-        self.version = 0
+        self.version = 0  # the cluster version of the current batch
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
@@ -117,8 +105,8 @@ class Executor:
         if cached is not None:
             yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
             return cached
-        if self.version < QUEUES_VERSION and has_queue_step(entry.txn):
-            raise ObsoleteCommand(slot, revision=self._keyspace.revision)
+        if self.version <= queue_steps.LAST_VERSION_WITH_STEPS and queue_steps.has_step(entry.txn):
+            raise UnknownCommand(queue_steps.refusal(slot, revision=self._keyspace.revision))
         result: CommandResult | EncodedTxnResponse
         try:
             if self._auth.is_enabled:
@@ -247,10 +235,8 @@ class Executor:
     def _txn(self, request: TxnRequest, operations_max: int) -> Resumable[TxnResponse | EncodedTxnResponse]:
         parsed = check_txn(request, self._limits, operations_max=operations_max)
         self._budget.begin_command()
-        if parsed.total == len(parsed.success) == 1 and parsed.success[0][0] in EXTENSIONS:
-            return (yield from apply_lone_extension(self._new_draft(), *parsed.success[0]))
         # Planning evaluates the comparisons and selects the operations to run, without writing anything.
-        plan = yield from plan_txn(self._keyspace, parsed, self._budget, new_draft=self._new_draft)
+        plan = yield from plan_txn(self._keyspace, parsed, self._budget)
         response: TxnResponse | EncodedTxnResponse
         if plan.only_puts:
             response = yield from execute_puts(self._keyspace, plan, self._budget)
@@ -258,15 +244,6 @@ class Executor:
             response = yield from execute_txn(self._keyspace, plan, self._budget)
         self._keyspace.end_write_txn()
         return response
-
-    def _new_draft(self) -> Draft:
-        return Draft(
-            self._keyspace,
-            self._budget,
-            now_ms=self.now_ms,
-            resumed_ms=self.resumed_ms,
-            is_overdrawn=self._alarms.is_overdrawn,
-        )
 
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
         leases = self._keyspace.leases

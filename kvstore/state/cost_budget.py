@@ -124,11 +124,6 @@ class CostBudget:
         """Charge for a key that an extension reads or writes."""
         self._charge(_KEY_POINTS, read_bytes=size_bytes)
 
-    def charge_returned_value(self, size_bytes: int) -> None:
-        """Charge for a value that an extension has put into its response."""
-        self._charge(response_bytes=size_bytes)
-        self.add_to_response(size_bytes)
-
     def charge_operations(
         self, operations: Iterable[tuple[str, Any]], planned: Iterable[tuple[bytes, int]] = ()
     ) -> Resumable[None]:

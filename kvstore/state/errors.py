@@ -59,31 +59,6 @@ class CounterOverflow(RequestRejected):
     message = "kvstore: the increment would overflow 64 bits; nothing was changed"
 
 
-class InvalidQueueStep(RequestRejected):
-    """A queue operation lacks a field, or exceeds a limit."""
-
-    def __init__(self, problem: str) -> None:
-        self.message = f"kvstore: invalid queue request: {problem}"
-        super().__init__()
-
-
-class JobNotHeld(RequestRejected):
-    """The token of a queue operation holds no job."""
-
-    code = Code.ABORTED
-    message = "kvstore: the job has gone to another worker or was removed; nothing was changed"
-
-
-class NotAJob(RequestRejected):
-    """A malformed key is first in one of a queue's lists."""
-
-    code = Code.FAILED_PRECONDITION
-
-    def __init__(self, key: bytes) -> None:
-        self.message = f"kvstore: the key {key[:2048]!r} is not a job; delete it, or give the queue another name"
-        super().__init__()
-
-
 class ReadInterruptedBySnapshot(RequestRejected):
     """A snapshot replaced the database during a read."""
 
@@ -258,18 +233,7 @@ class SequenceInvalid(RequestRejected):
 
 
 class UnknownCommand(Exception):
-    """The log contains a command from a newer release. The replica must stop, or its state would diverge."""
-
-
-class ObsoleteCommand(UnknownCommand):
-    """The log contains a queue step whose rules this release no longer has."""
-
-    def __init__(self, slot: int, *, revision: int) -> None:
-        super().__init__(
-            f"slot {slot}, after revision {revision}, holds a queue step that only the earlier release that wrote it "
-            "can apply. For a data directory, start the cluster with that release, let every node catch up, stop them "
-            f"with SIGTERM, and upgrade again. For an archive, restore with --to {revision}, or with that release"
-        )
+    """The log contains a command that this release cannot apply. The replica must stop, or its state would diverge."""
 
 
 class StateUnusable(Exception):

@@ -26,16 +26,6 @@ SMALL_COMMAND_BYTES: Final = 64 << 10
 RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
 """Logical size of the responses cached by all sessions. Beyond it, the least recently used sessions lose theirs."""
 
-QUEUE_TEXT_BYTES_MAX: Final = 1024
-"""Length of a queue's name, and of a job's unique key."""
-
-QUEUE_ERROR_BYTES_MAX: Final = 4096
-
-QUEUES_PER_CALL_MAX: Final = 256
-"""Queues that a worker may ask for a job at once."""
-
-QUEUE_DURATION_MAX_MS: Final = 100 * 365 * 86_400_000
-
 RANGE_BYTES_MAX: Final = 256 << 20
 """Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""
 

@@ -111,8 +111,6 @@ class Permissions:
     def _grants(self, access: Access) -> bool:
         if access.writes and not self.writable.covers(access.key, access.range_end):
             return False
-        if not all(self.readable.covers(*keys) for keys in access.other_reads):
-            return False
         return not access.reads or self.readable.covers(access.key, access.range_end)
 
 

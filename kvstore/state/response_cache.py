@@ -22,7 +22,6 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
-from kvstore.state.operations import EXTENSIONS_BY_RESPONSE
 from kvstore.state.results import (
     CommandResult,
     LeasesExpired,
@@ -78,9 +77,8 @@ def _operation_size(operation: ResponseOp) -> int:
             return logical_size(operation.response_delete_range) + ITEM_OVERHEAD_BYTES
         case "response_txn":
             return logical_size(operation.response_txn) + ITEM_OVERHEAD_BYTES
-        case kind:
-            assert kind is not None, "every operation has a response"
-            return EXTENSIONS_BY_RESPONSE[kind].returned_bytes(getattr(operation, kind)) + ITEM_OVERHEAD_BYTES
+        case _:  # an extension, which returns no keys or values
+            return ITEM_OVERHEAD_BYTES
 
 
 def _pair_size(kv: KeyValue) -> int:

@@ -1,10 +1,10 @@
 """What commands count against the storage quota. `kvstore.state.alarms` rejects those that do not fit.
 
-Deletes count as nothing, so that they can always make room. So do a few small writes that come with the end of a job
-(see `kvstore.state.operations.queue`). The estimates decide the outcome of commands, so they must never change.
+Deletes count as nothing, so that they can always make room. The estimates decide the outcome of commands, so they must
+never change.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvproto.command_pb2 import Entry
@@ -14,20 +14,19 @@ from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.base import NewRow
 from kvstore.state.operations.increment import new_rows_of_increment
-from kvstore.state.operations.queue import FINISH_BYTES_MAX, finishes_job
 
 _ROW_OVERHEAD_BYTES: Final = 160  # the approximate size of a row apart from its key and value
 
 
-def added_bytes(entry: Entry, index: KeyIndex, *, exempts_finish: bool = True) -> int:
-    """Estimate how much a command adds to the database. `exempts_finish` disregards small writes that end a job."""
+def added_bytes(entry: Entry, index: KeyIndex) -> int:
+    """Estimate how much a command adds to the database."""
     match entry.WhichOneof("command"):
         case "put":
             return _put_bytes(entry.put, index)
         case "put_batch":
             return puts_bytes(entry.put_batch.keys, entry.put_batch.values)
         case "txn":
-            return _txn_bytes(entry.txn, index, exempts_finish)
+            return _txn_bytes(entry.txn, index)
         case "increment":
             return _rows_bytes(new_rows_of_increment(entry.increment))
         case "lease_grant":
@@ -52,37 +51,25 @@ def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
     return size_bytes
 
 
-def _txn_bytes(txn: TxnRequest, index: KeyIndex, exempts_finish: bool) -> int:
+def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
     """Return the size of the larger branch, as etcd does."""
-    return max(_branch_bytes(txn.success, index, exempts_finish), _branch_bytes(txn.failure, index, exempts_finish))
+    return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
 
 
-def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex, exempts_finish: bool) -> int:
+def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
     size_bytes = 0
     for operation in operations:
         kind = operation.WhichOneof("request")
         if kind == "request_put":
             size_bytes += _put_bytes(operation.request_put, index)
         elif kind == "request_txn":
-            size_bytes += _txn_bytes(operation.request_txn, index, exempts_finish)
+            size_bytes += _txn_bytes(operation.request_txn, index)
         elif kind in EXTENSIONS:
-            size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(index, getattr(operation, kind)))
-    if exempts_finish and 0 < size_bytes <= FINISH_BYTES_MAX and finishes_job(operations, _new_keys(operations, index)):
-        return 0
+            size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(getattr(operation, kind)))
     return size_bytes
 
 
-def _new_keys(operations: Sequence[RequestOp], index: KeyIndex) -> Iterator[bytes]:
-    """Yield the keys of the rows that a branch adds, apart from those of nested transactions."""
-    for operation in operations:
-        kind = operation.WhichOneof("request")
-        if kind == "request_put":
-            yield operation.request_put.key
-        elif kind in EXTENSIONS:
-            yield from (row.key for row in EXTENSIONS[kind].new_rows(index, getattr(operation, kind)))
-
-
-def drop_values(entry: Entry, index: KeyIndex) -> None:
+def drop_values(entry: Entry) -> None:
     """Clear the values of a command that is certain to be rejected if there is no room. It still counts afterwards."""
     match entry.WhichOneof("command"):
         case "put":
@@ -90,18 +77,12 @@ def drop_values(entry: Entry, index: KeyIndex) -> None:
         case "put_batch":
             entry.put_batch.values[:] = [b""] * len(entry.put_batch.keys)
         case "txn":
-            _drop_txn_values(entry.txn, index)
+            _drop_txn_values(entry.txn)
 
 
-def _drop_txn_values(txn: TxnRequest, index: KeyIndex) -> None:
-    for branch in (txn.success, txn.failure):
-        if finishes_job(branch, _new_keys(branch, index)):
-            continue  # without their values, its writes would be small enough to be applied
-        for operation in branch:
-            kind = operation.WhichOneof("request")
-            if kind == "request_put":
-                operation.request_put.value = b""
-            elif kind == "request_txn":
-                _drop_txn_values(operation.request_txn, index)
-            elif kind in EXTENSIONS:
-                EXTENSIONS[kind].drop_values(getattr(operation, kind))
+def _drop_txn_values(txn: TxnRequest) -> None:
+    for operation in (*txn.success, *txn.failure):
+        if operation.HasField("request_put"):
+            operation.request_put.value = b""
+        elif operation.HasField("request_txn"):
+            _drop_txn_values(operation.request_txn)

@@ -65,12 +65,11 @@ from kvstore.state.resumable import STEP_WORK_MIN, Resumable, finish
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
-from kvstore.state.steady_clock import SteadyReading
 from kvstore.state.timeline import Timeline
 from kvstore.state.txn import cheap_read_bytes, execute_txn, plan_txn, read_bytes_bound, txn_is_readonly
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.system.timing import StageTimers
-from kvstore.system.versions import LATEST_CLUSTER_VERSION, QUEUES_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
 _PARSED_BYTES_MAX = 2048
@@ -100,7 +99,6 @@ class Store:
         sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
         durable_end: `applied_end` as of the last `checkpoint`. Earlier slots survive a power loss.
         history_version: Changes whenever rows of the history may have been deleted or replaced.
-        steady: The steady clock as of the latest batch.
         is_slot_partly_applied: Whether `apply_in_steps` is paused.
         is_checkpointing: Whether the store is between `begin_checkpoint` and `end_checkpoint`, and so can only be read.
     """
@@ -163,7 +161,6 @@ class Store:
         self._alarms = AlarmTable(self._connection, self._hash, self._members, index)
         self.auth = Auth(self._connection, self._hash, self._keyspace)
         self._stamps = Stamper(self._database, self._hash, self._keyspace, progress.time_ms)
-        self.steady = SteadyReading.load(self._connection, time_ms=progress.time_ms)
         self._executor = Executor(
             self._keyspace,
             self._members,
@@ -271,7 +268,7 @@ class Store:
             One result per entry of the batch.
 
         Raises:
-            UnknownCommand: If the batch needs a newer release.
+            UnknownCommand: If the batch needs another release.
         """
         assert self._is_applying, "apply before begin_applying"
         assert slot == self.applied_end, f"slot {slot} applied out of order, expected {self.applied_end}"
@@ -310,12 +307,6 @@ class Store:
         self._budget.begin_slot()
         self._leases.clock.advance(slot, origin)
         self._stamps.begin_batch(origin)
-        if version >= QUEUES_VERSION:
-            self.steady = self.steady.advanced(origin)
-        else:  # jobs were on Unix time
-            self.steady = SteadyReading(self._stamps.time_ms, self._stamps.time_ms)
-        self._executor.now_ms = now_ms = self.steady.now_ms
-        self._executor.resumed_ms = max(0, now_ms - origin.since_outage_ms) if origin.since_outage_ms else 0
         self._executor.version = version
         self._alarms.begin_batch(batch)
 
@@ -345,7 +336,6 @@ class Store:
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
-            self.steady.save(self._connection)
             write_progress(self._connection, self._progress_to_persist())
             self._connection.execute("COMMIT")
         self._mark_committed()
@@ -684,10 +674,9 @@ class Store:
                 yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
         except LimitExceeded:
             raise
-        except RequestRejected:  # it may succeed after the writes that are ahead of it
-            size_bytes = read_bytes_bound(self.key_index, parsed, with_ranges=True)
-        else:  # a dry run lacks the batch's time, on which the reads of an extension may depend
-            size_bytes = read_bytes_bound(self.key_index, parsed, with_ranges=False)
+        except RequestRejected:  # it may succeed after the writes that are ahead of it, at an unknown cost
+            return parsed.total, RESPONSE_BYTES_MAX
+        size_bytes = read_bytes_bound(self.key_index, parsed)  # those writes may also make it take other branches
         return parsed.total, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
 
     def begin_hash_kv(self, revision: int) -> KvHash:

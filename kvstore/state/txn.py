@@ -38,7 +38,6 @@ from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
-from kvstore.state.mvcc.large_values import LARGE_VALUE_BYTES
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
 from kvstore.state.results import EncodedTxnResponse
@@ -102,7 +101,6 @@ def cheap_read_bytes(index: KeyIndex, request: object) -> int | None:
             return None
         part = getattr(operation, kind)
         if kind in EXTENSIONS:
-            size_bytes += EXTENSIONS[kind].read_bytes(index, part)
             reads += 1
         elif kind != "request_put" and part.range_end:
             return None
@@ -128,28 +126,14 @@ def _reads_value(request: object) -> bool:
     return type(request) is RangeRequest
 
 
-def read_bytes_bound(index: KeyIndex, txn: ParsedTxn, *, with_ranges: bool) -> int:
-    """Bound the bytes of stored values that the operations in all branches would read now, from the index alone.
-
-    Args:
-        with_ranges: Whether to include the reads of ranges of keys, whose bound may be far too high.
-    """
+def read_bytes_bound(index: KeyIndex, txn: ParsedTxn) -> int:
+    """Return the bytes of stored values that the operations on single keys, in all branches, would read now."""
     size_bytes = 0
     for kind, operation in txn.success + txn.failure:
         if kind == "request_txn":
-            size_bytes += read_bytes_bound(index, operation, with_ranges=with_ranges)
-        elif kind in EXTENSIONS:
-            size_bytes += EXTENSIONS[kind].read_bytes(index, operation.request)
-        elif not _reads_value(operation):
-            continue
-        elif kind == "request_put" or not operation.range_end:
+            size_bytes += read_bytes_bound(index, operation)
+        elif _reads_value(operation) and (kind == "request_put" or not operation.range_end):
             size_bytes += index.value_length(operation.key)
-        elif with_ranges:
-            keys = interval(operation.key, operation.range_end)
-            count = index.count(keys)
-            if kind == "request_range" and operation.limit > 0:
-                count = min(count, operation.limit)
-            size_bytes += count * max(index.large_values.length_bound(keys), LARGE_VALUE_BYTES)
     return size_bytes
 
 
@@ -164,11 +148,7 @@ class Plan:
 
 
 def plan_txn(
-    keyspace: Keyspace,
-    request: ParsedTxn,
-    budget: CostBudget,
-    pinned_revision: int | None = None,
-    new_draft: Callable[[], Draft] | None = None,
+    keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None = None
 ) -> Resumable[Plan]:
     """Choose the branches of a transaction and raise any rejection, without writing.
 
@@ -177,7 +157,6 @@ def plan_txn(
         request: The transaction.
         budget: Limits what the transaction reads and returns.
         pinned_revision: For a read-only transaction that bypasses the log, the revision that all its reads see.
-        new_draft: Creates the draft for extensions. A dry run, which has no batch, omits it.
 
     Returns:
         Whether the compares succeeded, and the operations that will run.
@@ -198,7 +177,7 @@ def plan_txn(
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind in EXTENSIONS:
-            draft = draft or (new_draft() if new_draft else Draft(keyspace, budget))
+            draft = draft or Draft(keyspace, budget)
             yield _plan_extension(draft, kind, operation)
         elif kind == "request_put" and (operation.lease or not plan.only_puts):
             check_key_exists_if_required(keyspace, operation)
@@ -215,7 +194,7 @@ def plan_txn(
     planned = []
     if draft:
         check_planned_writes(operations, draft.keys)
-        planned = [(key, draft.value_length(key)) for key in draft.keys]
+        planned = [(key, len(value)) for key, (value, _) in draft.puts.items()]
     if operations:
         yield from budget.charge_operations(operations, planned)
     return plan
@@ -237,18 +216,6 @@ def _plan_extension(draft: Draft, kind: str, operation: ParsedExtension) -> int:
     operation.draft = draft
     operation.keys = draft.keys[keys_before:]
     return 1 + len(operation.keys) + (draft.budget.measured_bytes - bytes_before) // BYTES_PER_WORK_UNIT
-
-
-def apply_lone_extension(draft: Draft, kind: str, operation: ParsedExtension) -> Resumable[TxnResponse]:
-    """Apply a transaction that consists of one extension, and so has no branch to choose and no conflict to find."""
-    result = EXTENSIONS[kind].plan(draft, operation.request)
-    response = TxnResponse(succeeded=True)
-    getattr(response.responses.add(), RESPONSE_FIELDS[kind]).CopyFrom(result)
-    draft.budget.work += 1 + draft.budget.measured_bytes // BYTES_PER_WORK_UNIT
-    yield from draft.execute(draft.keys)
-    draft.keyspace.end_write_txn()
-    response.header.revision = draft.keyspace.revision
-    return response
 
 
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:

@@ -76,7 +76,7 @@ class ParsedTxn:
 
 @dataclass(slots=True)
 class ParsedExtension:
-    """An operation that etcd lacks. Planning adds its response, and the keys that it is the first to write."""
+    """An operation that etcd lacks. Planning adds its response, and the keys that it puts."""
 
     request: Any
     response: Any = None

@@ -1,8 +1,6 @@
 """What the acceptor log and the state database have in common as SQLite files."""
 
 import sqlite3
-from contextlib import closing, suppress
-from pathlib import Path
 from typing import Final
 
 APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
@@ -10,20 +8,6 @@ APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
 
 SNAPSHOT_MAGIC: Final = b"kvstore snapshot"
 """Starts a snapshot or a backup, where a database has its SQLite header."""
-
-
-def is_from_development_build(database: Path) -> bool:
-    """Return whether the file is one of kvstore's databases from before they had an `APPLICATION_ID`.
-
-    This writes, creates and locks nothing. A missing or unreadable file gives False, and so does a flipped bit.
-    """
-    with (
-        suppress(sqlite3.Error, UnicodeDecodeError),
-        closing(sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection,
-    ):
-        has_meta = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone()
-        return bool(has_meta) and connection.execute("PRAGMA application_id").fetchone() == (0,)
-    return False
 
 
 def restart_wal(connection: sqlite3.Connection) -> None:

@@ -2,18 +2,15 @@
 
 from typing import Final
 
-LATEST_CLUSTER_VERSION: Final = 11
+LATEST_CLUSTER_VERSION: Final = 12
 """The highest cluster version that this release supports.
 
 A new command, message or snapshot format needs a new version, and may be used only once the cluster version has
 reached it. So does a new rule for applying an existing command, which must depend on `CommandBatch.version`.
 """
 
-OLDEST_PEER_VERSION: Final = 11
+OLDEST_PEER_VERSION: Final = 12
 """A peer must support this version. Older builds wrote the same files, but apply some commands differently."""
-
-QUEUES_VERSION: Final = 11
-"""The version of the rules for queues. A step from an earlier batch cannot be replayed."""
 
 
 def version_in_use(recorded: int) -> int:

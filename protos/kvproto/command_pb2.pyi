@@ -19,17 +19,15 @@ class CommandBatch(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ..., quota_room: _Optional[_Union[QuotaRoom, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class QuotaRoom(_message.Message):
-    __slots__ = ("member_id", "size_bytes", "is_overdrawn")
+    __slots__ = ("member_id", "size_bytes")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    IS_OVERDRAWN_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     size_bytes: int
-    is_overdrawn: bool
-    def __init__(self, member_id: _Optional[int] = ..., size_bytes: _Optional[int] = ..., is_overdrawn: bool = ...) -> None: ...
+    def __init__(self, member_id: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "elapsed_ms", "decided_end", "start_id", "time_ms", "resets_time", "uptime_ms", "boot_id", "steady_ms", "since_outage_ms")
+    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "elapsed_ms", "decided_end", "start_id", "time_ms", "resets_time", "uptime_ms", "boot_id")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     BATCH_NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -41,8 +39,6 @@ class Origin(_message.Message):
     RESETS_TIME_FIELD_NUMBER: _ClassVar[int]
     UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
-    STEADY_MS_FIELD_NUMBER: _ClassVar[int]
-    SINCE_OUTAGE_MS_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     incarnation: int
     batch_number: int
@@ -54,9 +50,7 @@ class Origin(_message.Message):
     resets_time: bool
     uptime_ms: int
     boot_id: int
-    steady_ms: int
-    since_outage_ms: int
-    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., decided_end: _Optional[int] = ..., start_id: _Optional[int] = ..., time_ms: _Optional[int] = ..., resets_time: bool = ..., uptime_ms: _Optional[int] = ..., boot_id: _Optional[int] = ..., steady_ms: _Optional[int] = ..., since_outage_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., decided_end: _Optional[int] = ..., start_id: _Optional[int] = ..., time_ms: _Optional[int] = ..., resets_time: bool = ..., uptime_ms: _Optional[int] = ..., boot_id: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
     __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "update_leases", "compaction", "alarm", "put_batch", "auth", "disk_alarm", "increment", "acknowledged_below", "txn_operations_max", "credential")

@@ -181,9 +181,6 @@ class FakeReplica:
     def lease_remaining_s(self, lease_id: int) -> int:
         return self.store.leases.remaining_s(lease_id)
 
-    def steady_ms(self) -> int:
-        return self.store.steady.now_ms
-
     def time_ms(self) -> int:
         return self.store.stamps.time_ms
 

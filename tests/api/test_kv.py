@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, QueueOp, ResponseHeader
+from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
 from kvproto.status import Code
 
 from kvstore.api import Context
@@ -234,16 +234,8 @@ async def test_raised_transaction_limit_travels_in_the_log_entry():
     assert (await KvService(replica).txn(request, Context())).succeeded
 
 
-@pytest.mark.parametrize(
-    "operations",
-    [
-        [QueueOp(name=b"q", action=action, token=1) for action in [QueueOp.TAKE] * 10 + [QueueOp.RELEASE]],
-        [put(b"k", lease=7), *[get(b"q/", b"q0")] * 10],
-    ],
-    ids=["a job that is not yet due", "a lease that is not yet granted"],
-)
-async def test_write_whose_dry_run_is_rejected_still_counts_its_reads(replica, operations):
-    """It may succeed when it is applied."""
-    kv = KvService(replica)
-    await kv.txn(txn(success=[QueueOp(name=b"q", value=bytes(1_400_000), duration_ms=1)]), Context())
+async def test_write_whose_dry_run_is_rejected_still_counts_its_reads(replica):
+    """It may succeed when it is applied: here, once its lease has been granted."""
+    kv, operations = KvService(replica), [put(b"k", lease=7), *[get(b"q/", b"q0")] * 10]
+    await kv.put(put(b"q/1", bytes(1_400_000)), Context())
     assert await kv.reject_if_too_expensive(txn(success=operations), Context()) > write_units(0, 10 * 1_400_000)

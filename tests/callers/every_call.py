@@ -1,7 +1,7 @@
 """Every call that the client port serves, built from the protobuf descriptors, and a node on which they are large.
 
 A new RPC, a new operation of `RequestOp` or a new action of such an operation is covered without a change here, as
-long as its fields have the usual names. They all name the same data: one prefix is a range, a queue and an election.
+long as its fields have the usual names. They all name the same data: one prefix is a range, a lock and an election.
 """
 
 import asyncio
@@ -21,7 +21,6 @@ from kvproto.etcd.rpc_pb2 import (
     AuthenticateRequest,
     DeleteRangeRequest,
     LeaseRevokeRequest,
-    QueueOp,
     RequestOp,
     TxnRequest,
 )
@@ -62,10 +61,6 @@ _FIELDS: dict[str, Any] = {
     "with_caller": True,
     "start_revision": 1,
     "first_slot": 1,
-    "token": 1,
-    "attempts_max": 1000,
-    "duration_ms": 60_000,
-    "wait_ms": 60_000,
     "changes": [{"key": KEY, "revision": 2}] * 32,
 }
 _RANGE = {"key": NAME + b"/", "range_end": NAME + b"0"}
@@ -187,12 +182,7 @@ class Node:
             keys = [(b"leased%d" % n).ljust(1024, b"x") for n in range(large_bytes // 1024)]
             puts = {"keys": keys, "values": [b""] * len(keys), "leases": [1] * len(keys)}
             await self.write(entry(grant(1, 1_000_000)), Entry(put_batch=puts))
-        take = QueueOp(action=QueueOp.TAKE, name=NAME, token=1, duration_ms=3_600_000, attempts_max=1000)
-        await self.write(
-            *(entry(put(KEY + suffix, value)) for suffix in (b"b", b"c")),
-            entry(txn(success=[QueueOp(name=NAME, value=value)])),
-            entry(txn(success=[take])),
-        )
+        await self.write(*(entry(put(KEY + suffix, value)) for suffix in (b"b", b"c")))
         self._filled_revision = store.revision
 
     async def empty(self) -> None:

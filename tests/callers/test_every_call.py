@@ -158,7 +158,7 @@ async def interrupt_in_every_way(node: Node, case: Case) -> None:
     await interrupt(node, case, stalled, ends[-1])
     if case.protocol != "json":
         await interrupt(node, case, stalled, time_out)
-    if case.method.handler is None or case.method.name in ("Lock", "Campaign", "QueueWait"):  # it waits for others
+    if case.method.handler is None or case.method.name in ("Lock", "Campaign"):  # it waits for others
         await interrupt(node, case, nullcontext, lose_login)
         await node.fill(JUST_LARGE_BYTES)
     await node.empty()  # so that many calls fail

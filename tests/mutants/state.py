@@ -11,7 +11,6 @@ from kvstore.state.auth import Auth
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.operations.increment import IncrementRules
-from kvstore.state.operations.queue import QueueRules
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
@@ -42,18 +41,15 @@ _EDITS: Final = {
     "remembers the author of the previous batch": Edit(
         Stamper.begin_batch, "time_ms), NO_AUTHOR", "time_ms), self.author"
     ),
-    "remembers that an earlier batch was overdrawn": Edit(
-        AlarmTable.begin_batch, "None, False", "None, self._is_quota_overdrawn"
-    ),
+    "remembers the room of an earlier batch": Edit(AlarmTable.begin_batch, "self._room_bytes = None", "pass"),
     "keeps ended alarms on disk": Edit(AlarmTable._deactivate, "_DELETE_ALARM, alarms", "_DELETE_ALARM, []"),
     "evicts sessions by their order within a slot": Edit(RetrySessions._least_recently_used, "session.id)", "0)"),
     "forgets the sizes of cached responses at a restart": Edit(
         RetrySessions.__init__, "session.cached_bytes += size", "pass"
     ),
-    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, "or header[_LEASE] != _ZERO ", ""),
+    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, " or header[_LEASE] != _ZERO", ""),
     "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
     "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
-    "exempts the writes that end a job from every bound": Edit(AlarmTable.admit, "not self.is_overdrawn", "True"),
 }
 
 MUTANTS = tuple(
@@ -63,11 +59,8 @@ MUTANTS = tuple(
 
 _WRONG_RULES: Final = {
     "lets a reader increment": Edit(IncrementRules.access, "writes=True", "writes=False"),
-    "charges a new job without its value": Edit(QueueRules.new_rows, "len(request.value)", "0"),
-    "expects a take to read nothing": Edit(
-        QueueRules.read_bytes, "QueueOp.ENQUEUE, ", "QueueOp.ENQUEUE, QueueOp.TAKE, "
-    ),
-    "caches a taken job for free": Edit(QueueRules.returned_bytes, "len(response.value)", "0"),
+    "lets a writer see a counter": Edit(IncrementRules.access, "reads=True", "reads=False"),
+    "charges nothing for an increment": Edit(IncrementRules.new_rows, "[NewRow(request.key, 0)]", "[]"),
 }
 
 MUTANTS += tuple(

@@ -22,7 +22,6 @@ LEASE_TTL_S = 9_000_000_000  # the maximum
 LARGE_VALUE = bytes(range(256)) * 400
 # What `repr` escapes always, never, and before each of Python 3.12 to 3.15.
 ODD_NAME = "ann \"o'\\\xad ü \U0001fa77\u2ffc\U0001fae9\U0001faea"
-JOBS = [b"first", b"second", b"third"]
 
 
 def start(node: Node) -> None:
@@ -32,7 +31,7 @@ def start(node: Node) -> None:
 
 
 def _write(node: Node, directory: Path) -> None:
-    """Write revisions 2 to 9, then jobs. The archive's base has revision 3, and its segments have the rest."""
+    """Write revisions 2 to 10. The archive's base has revision 3, and its segments have the rest."""
     endpoint, login = node.client_address, f"--user=root:{PASSWORD}"
     with Client(endpoint, timeout=WAIT_S) as client:
         client.put("app/color", "red")
@@ -52,21 +51,16 @@ def _write(node: Node, directory: Path) -> None:
         client.incr("app/count", 41)
         client.txn().then(Delete("app/deleted")).commit()
         client.incr("app/count")
-        _write_jobs(endpoint)
+        _write_under_odd_name(endpoint)
         kv_admin("archive", endpoint, directory / "archive", "--once", login)
         kv_admin("backup", endpoint, directory / "backup.db", login)
         node.stop()  # while the client's session is open
 
 
-def _write_jobs(endpoint: str) -> None:
+def _write_under_odd_name(endpoint: str) -> None:
     with Client(endpoint, user=ODD_NAME, password=PASSWORD, timeout=WAIT_S) as client:
         client.auth.add_user(ODD_NAME[::-1], PASSWORD)  # this one is only in the archive's segments
         client.put("signed", "")
-        queue = client.queue("mail")
-        for value in (b"finished", *JOBS):
-            queue.put(value)
-        with queue.get():
-            pass
 
 
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:

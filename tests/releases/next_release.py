@@ -32,10 +32,11 @@ class AppendRules(CountRules):
         return Access(request.key, b"", reads=False, writes=True)
 
     def plan(self, draft, request):
-        draft.set(request.key, (draft.get(request.key) or b"") + request.value)
+        value, *_, lease = draft.keyspace.get(request.key, as_record=False)
+        draft.put(request.key, value + request.value, lease)
         return PutResponse()
 
-    def new_rows(self, index, request):
+    def new_rows(self, request):
         return [NewRow(request.key, len(request.value))]
 
 

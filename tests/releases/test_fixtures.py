@@ -8,7 +8,7 @@ import pytest
 from kvclient import Client, Compacted, PermissionDenied
 
 from tests.e2e.clusters import kv_admin
-from tests.releases.make_fixture import JOBS, LARGE_VALUE, LEASE_ID, LEASE_TTL_S, ODD_NAME, PASSWORD, start
+from tests.releases.make_fixture import LARGE_VALUE, LEASE_ID, LEASE_TTL_S, ODD_NAME, PASSWORD, start
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -26,12 +26,15 @@ HISTORY = [  # revision, key, value and author
 
 
 # Every file here. Those named `early` are from builds that checksummed a `repr` and let sqlite-utils word the schema:
-#   early-claims-3.11   Python 3.11 and sqlite-utils 3.38, with the first layout of queues
+#   early-claims-3.11   Python 3.11 and sqlite-utils 3.38
 #   early-3.11          Python 3.11 and sqlite-utils 3.38
 #   early-3.13          Python 3.13 and sqlite-utils 4
+# The exception is early-version-11, from the last build before cluster version 12.
 FIXTURES = sorted(Path(__file__).parent.glob("*.tar.xz"))
-WITH_OBSOLETE_STEPS = [path for path in FIXTURES if path.name.startswith("early-3.")]  # in their archives
-WITHOUT_JOBS = "1.0.tar.xz"  # and without `ODD_NAME`
+WITH_QUEUE_STEPS = [
+    path for path in FIXTURES if path.name.startswith(("early-3.", "early-version-11"))
+]  # in their archives
+WITHOUT_ODD_NAME = "1.0.tar.xz"
 
 
 def name_of(path):
@@ -43,17 +46,12 @@ def fixture(request):
     return request.param
 
 
-def check_jobs_and_odd_names(node):
+def check_odd_name(node):
     with Client(node.client_address, user=ODD_NAME, password=PASSWORD, timeout=WAIT_S) as client:
         assert [change.author for change in client.history("signed")] == [ODD_NAME]
-        queue = client.queue("mail")
-        for value in JOBS:
-            with queue.get(timeout=WAIT_S) as job:
-                assert job.value == value
-        assert len(queue) == 0
 
 
-def start_and_check(node, *, revision, has_jobs=False):
+def start_and_check(node, *, revision, has_odd_name=False):
     start(node)
     history = [change for change in HISTORY if change[0] <= revision]
     latest = {key: value for _, key, value, _ in history}
@@ -66,27 +64,27 @@ def start_and_check(node, *, revision, has_jobs=False):
             client.get("other")
         assert client.get_lease(LEASE_ID).granted_ttl_s == LEASE_TTL_S
         revoked_at = client.revoke_lease(LEASE_ID)
-        assert revoked_at > revision + 1 if has_jobs else revoked_at == revision + 1
+        assert revoked_at > revision + 1 if has_odd_name else revoked_at == revision + 1
         assert client.get("app/leased") is None
         assert client.incr("app/count") == int(latest[b"app/count"]) + 1
-    if has_jobs:
-        check_jobs_and_odd_names(node)
+    if has_odd_name:
+        check_odd_name(node)
     kv_admin("check", node.directory)
 
 
 def test_data_directory(fixture, files, node):
     (files / "data").rename(node.directory)
     assert json.loads(kv_admin("sql", node.directory, "select id from retry_sessions", "-o", "json"))
-    start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
+    start_and_check(node, revision=9, has_odd_name=fixture.name != WITHOUT_ODD_NAME)
 
 
 def test_backup(fixture, files, node):
     kv_admin("restore", files / "backup.db", "--data-dir", node.directory, "--bump-revision=0")
-    start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
+    start_and_check(node, revision=9, has_odd_name=fixture.name != WITHOUT_ODD_NAME)
 
 
-@pytest.mark.parametrize("fixture", WITH_OBSOLETE_STEPS, ids=name_of)
-def test_archive_with_obsolete_queue_steps_is_refused_with_advice_that_works(files, node):
+@pytest.mark.parametrize("fixture", WITH_QUEUE_STEPS, ids=name_of)
+def test_archive_with_queue_steps_is_refused_with_advice_that_works(files, node):
     restore = ("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")
     with pytest.raises(CalledProcessError) as refusal:
         kv_admin(*restore)
@@ -98,11 +96,11 @@ def test_archive_with_obsolete_queue_steps_is_refused_with_advice_that_works(fil
         assert [change.author for change in client.history("signed")] == [ODD_NAME]
 
 
-@pytest.mark.parametrize("fixture", [path for path in FIXTURES if path not in WITH_OBSOLETE_STEPS], ids=name_of)
+@pytest.mark.parametrize("fixture", [path for path in FIXTURES if path not in WITH_QUEUE_STEPS], ids=name_of)
 def test_archive(fixture, files, node):
     kv_admin("spans", files / "archive", "--verify")
     kv_admin("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")
-    start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
+    start_and_check(node, revision=9, has_odd_name=fixture.name != WITHOUT_ODD_NAME)
 
 
 def test_archive_up_to_a_revision(files, node):

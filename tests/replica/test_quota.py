@@ -48,6 +48,20 @@ def test_write_that_would_exceed_the_quota_is_rejected(second: Entry) -> None:
         assert member.store.alarms.all() == [AlarmMember(memberID=leader.node_id, alarm=NOSPACE)]
 
 
+@pytest.mark.parametrize("key_bytes", [8, 3000])
+def test_deleting_everything_at_the_quota_stays_below_twice_the_quota(key_bytes: int) -> None:
+    """Empty values are the worst case, because a deletion's row repeats only the key."""
+    cluster = Cluster(quota_bytes=QUOTA_BYTES)
+    leader, _, _ = cluster.elect()
+    count = max(1, 2000 // key_bytes)
+    while not leader.store.alarms.active:
+        keys = [b"%0*d" % (key_bytes, leader.store.revision + number) for number in range(count)]
+        cluster.write(leader, Entry(put_batch=PutBatch(keys=keys, values=[b""] * count)))
+    full_bytes = leader.store.size_in_use_bytes()
+    assert cluster.write(leader, Entry(delete_range=DeleteRangeRequest(key=b"\0", range_end=b"\0"))).deleted
+    assert full_bytes < leader.store.size_in_use_bytes() < 2 * QUOTA_BYTES
+
+
 def test_batches_in_flight_count_toward_the_quota() -> None:
     cluster = Cluster(quota_bytes=QUOTA_BYTES)
     leader, _, _ = cluster.elect_and_put_via_each_member()

@@ -7,14 +7,14 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RequestOp, ResponseOp
 
 from kvstore.state import operations
-from kvstore.state.operations import EXTENSIONS, EXTENSIONS_BY_RESPONSE
+from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
 from kvstore.state.operations.base import Extension
 from kvstore.state.operations.count import CountRules
 
 
 def test_every_field_beyond_those_of_etcd_has_rules():
-    for message, table in ((RequestOp, EXTENSIONS), (ResponseOp, EXTENSIONS_BY_RESPONSE)):
-        assert {field.name for field in message.DESCRIPTOR.fields if field.number > 4} == table.keys()
+    for message, table in ((RequestOp, EXTENSIONS), (ResponseOp, RESPONSE_FIELDS.values())):
+        assert {field.name for field in message.DESCRIPTOR.fields if field.number > 4} == set(table)
 
 
 def test_no_rule_has_a_default():

@@ -10,16 +10,17 @@ import struct
 
 import pytest
 import sqlite_utils
-from kvproto.command_pb2 import OpenRetrySession, PublishMember
+from kvproto.command_pb2 import CommandBatch, OpenRetrySession, PublishMember
 from xxhash import xxh3_64_digest, xxh3_128_digest
 
 from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.database.tables import META
-from kvstore.state.errors import StateFailed, StateFormatError, StateFull
+from kvstore.state.errors import StateFailed, StateFormatError, StateFull, UnknownCommand
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import MemberPublished
 from kvstore.state.store import Store
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -255,3 +256,8 @@ def test_sql_views_show_printable_bytes_as_text(tmp_path):
     history = [(row["revision"], row["operation"], row["key"]) for row in db["history"].rows]
     assert history == [(2, "put", "k"), (3, "put", "k"), (4, "put", b"\xff\0"), (5, "put", "x"), (6, "delete", "x")]
     db.close()
+
+
+def test_batch_of_a_later_version_is_not_applied(store):
+    with pytest.raises(UnknownCommand, match=f"needs cluster version {LATEST_CLUSTER_VERSION + 1}"):
+        apply_batches(store, CommandBatch(version=LATEST_CLUSTER_VERSION + 1))

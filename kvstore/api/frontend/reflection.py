@@ -13,7 +13,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.reflection import SERVICE_NAME, aio  # type: ignore[attr-defined] # missing from the stubs
-from kvproto import callers_pb2, command_pb2, history_pb2, log_pb2, queue_pb2, session_pb2, upgrade_pb2
+from kvproto import callers_pb2, command_pb2, history_pb2, log_pb2, session_pb2, upgrade_pb2
 from kvproto.etcd import rpc_pb2
 
 from kvstore.api import Method, Policy
@@ -35,7 +35,7 @@ def reflection_method(methods: Collection[Method]) -> Method:
 
 def _pool(methods: Collection[Method]) -> DescriptorPool:
     pool = DescriptorPool()
-    own = (rpc_pb2, command_pb2, session_pb2, callers_pb2, log_pb2, history_pb2, queue_pb2, upgrade_pb2)
+    own = (rpc_pb2, command_pb2, session_pb2, callers_pb2, log_pb2, history_pb2, upgrade_pb2)
     for module in (health_pb2, reflection_pb2, *own):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
     for package, module in ETCD_PACKAGES.items():

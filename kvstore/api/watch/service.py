@@ -49,7 +49,7 @@ class WatchService(Service):
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
-        await self._check_leader_and_cluster_id(context)  # again: locks and queues start watches long after they arrive
+        await self._check_leader_and_cluster_id(context)  # again: a lock starts its watches long after it arrives
         if self._progress_timer is None:
             self._schedule_progress()
         if self._account.is_exempt and not context.account.is_exempt:

@@ -7,11 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvproto.command_pb2 import Origin
-from kvproto.etcd.rpc_pb2 import QueueOp
-
 from kvstore.paxos.types import Payload, Slot, Value
-from kvstore.sim.actions import action_of, expand_put_batches, queue_step_of
+from kvstore.sim.actions import action_of, expand_put_batches
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
@@ -20,9 +17,9 @@ from kvstore.sim.events import LOCK_NAME, MachineId, grant_in
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.history import History
-from kvstore.sim.linearizability.model import EndLease, KeyValue, Model, Put, Range, Response, Write
+from kvstore.sim.linearizability.model import EndLease, KeyValue, Model, Range, Response, Write
 from kvstore.state.apply import decode_batch
-from kvstore.state.results import CommandResult, LeasesExpired, Rejection
+from kvstore.state.results import LeasesExpired, Rejection
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,15 +92,6 @@ class PostRunChecker:
         if not self._state_checker.leases.active:
             lock.check_no_waiters(model)
 
-    def queue_steps(self) -> Iterator[tuple[QueueOp, Origin, CommandResult]]:
-        """Yield the decided steps of the queue workload with their results, without retries."""
-        for slot, _ in self._log:
-            if isinstance(value := self._decided[slot], Payload):
-                batch = decode_batch(value.data)
-                for index, entry in enumerate(expand_put_batches(batch.entries)):
-                    if (step := queue_step_of(entry)) and not self._state_checker.is_duplicate(slot, index, entry):
-                        yield step, batch.origin, self._state_checker.results[slot][index]
-
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         """Convert a decided value and its results to model commands.
 
@@ -128,8 +116,6 @@ class PostRunChecker:
                 commands.append(Command(action_of(entry), session, sequence, rejected=rejected))
             elif rejected or self._state_checker.is_duplicate(slot, index, entry):
                 commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
-            elif queue_step_of(entry):  # checked by `check_queue`; here it only takes a revision
-                commands.append(Command(Put(b"steps", b""), from_client=False))
             else:
                 action = action_of(entry)
                 # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.

@@ -20,7 +20,7 @@ from kvstore.state.results import Rejection
 USERS: Final = ("alice", "bob")
 """Each has a role of the same name."""
 
-_PREFIXES: Final = (KEY_PREFIX, LOCK_NAME, b"ttl/", b"jobs/", b"steps")  # of all keys that the other workloads write
+_PREFIXES: Final = (KEY_PREFIX, LOCK_NAME, b"ttl/")  # of all keys that the other workloads write
 _GRANT_CHANCE: Final = 0.7  # higher than that of a revocation, so that most writes still succeed
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from zlib import crc32
 
-from kvstore.state.database.printable import unprintable_patterns
+from kvstore.before_1_0.checksums import early_checksums
 from kvstore.state.errors import StateCorrupt
 
 _ESCAPED_ASCII: Final = re.compile(r"[\x00-\x1f\x7f\\]")
@@ -54,7 +54,7 @@ class ChecksummedTable:
         for *columns, checksum in rows:
             row = tuple(columns)
             computed = table_row_checksum(row)
-            if computed != checksum and checksum not in _early_checksums(row):
+            if computed != checksum and checksum not in early_checksums(*_checksum_input(row)):
                 raise StateCorrupt(f"checksum mismatch in table {self.name}: stored {checksum!r}, computed {computed}")
             yield row
 
@@ -66,14 +66,6 @@ def table_row_checksum(row: tuple[Any, ...]) -> int:
     """
     text, tail = _checksum_input(row)
     return crc32(tail, crc32(text.encode()))
-
-
-def _early_checksums(row: tuple[Any, ...]) -> set[int]:
-    """Return what early builds stored for this row. They also escaped what their Python's Unicode could not print."""
-    text, tail = _checksum_input(row)
-    if text.isascii():
-        return set()
-    return {crc32(tail, crc32(pattern.sub(_escape, text).encode())) for pattern in unprintable_patterns().values()}
 
 
 def _checksum_input(row: tuple[Any, ...]) -> tuple[str, bytes]:
@@ -99,12 +91,7 @@ def _literal(value: object) -> str:
 
 
 def _escape(match: re.Match[str]) -> str:
-    if match[0] in _NAMED_ESCAPES:
-        return _NAMED_ESCAPES[match[0]]
-    code = ord(match[0])
-    if code < 0x100:
-        return rf"\x{code:02x}"
-    return rf"\u{code:04x}" if code < 0x10000 else rf"\U{code:08x}"
+    return _NAMED_ESCAPES.get(match[0], rf"\x{ord(match[0]):02x}")
 
 
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})

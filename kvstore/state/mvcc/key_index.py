@@ -18,7 +18,6 @@ from typing import Final
 from sortedcontainers import SortedList
 
 from kvstore.state.intervals import Interval
-from kvstore.state.mvcc.large_values import LARGE_VALUE_BYTES, LargeValues
 
 _KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""
@@ -42,7 +41,6 @@ _VERSION: Final = slice(24, 32)  # 0 in a tombstone
 _LEASE: Final = slice(32, 40)
 _ZERO: Final = bytes(8)  # any of these fields with the value 0
 _LENGTH: Final = slice(48, 52)  # of the value
-_LARGE: Final = LARGE_VALUE_BYTES.to_bytes(4)  # packed lengths compare like numbers
 
 
 class KeyIndex:
@@ -50,13 +48,11 @@ class KeyIndex:
 
     Attributes:
         memory_bytes: Estimated memory of the index.
-        large_values: The live keys with large values.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
     """
 
     def __init__(self) -> None:
         self.memory_bytes = 0
-        self.large_values = LargeValues()
         self.last_tombstone_row = 0
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
@@ -69,24 +65,18 @@ class KeyIndex:
         self._journal_bytes = 0
         self._deleted_bytes: dict[int, int] = {}  # by ascending revision; see `deleted_bytes`
 
-    def _finish_loading(self, keys: list[bytes], special: dict[bytes, bytes], newest: bytes) -> None:
-        """Derive the rest of the index from its shards, which hold `keys`.
-
-        `special` has the keys that are deleted, leased or large. `newest` is the last row's header.
-        """
+    def _finish_loading(self, keys: list[bytes], deleted_or_leased: dict[bytes, bytes], newest: bytes) -> None:
+        """Derive the rest of the index from its shards, which hold `keys`. `newest` is the last row's header."""
         self.last_tombstone_row = int.from_bytes(newest[_ROW])  # the newest row of any kind is an upper bound
         self._journal_start = self.last_tombstone_row + 1
-        leased = [header[_LEASE] + key for key, header in special.items() if header[_LEASE] != _ZERO]
-        deleted = {key for key, header in special.items() if header[_VERSION] == _ZERO}
+        leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
+        deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
         self.memory_bytes = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
         # Each entry of `leased` starts with a lease id, whose bytes are already part of the overhead.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
         self._leased.update(leased)
-        for key, header in special.items():
-            if header[_LENGTH] >= _LARGE:
-                self.large_values.update(key, 0, int.from_bytes(header[_LENGTH]))
         if deleted:
-            for key, header in special.items():
+            for key, header in deleted_or_leased.items():
                 if key in deleted:
                     self._add_deleted_bytes(header, len(key) + _KEY_OVERHEAD_BYTES)
             self._deleted.update([key for key in keys if key in deleted])
@@ -146,10 +136,6 @@ class KeyIndex:
         rest = Interval(keys.start, page[size - 1]) if descending else Interval(page[size], keys.end)
         return page[:size], rest
 
-    def first_keys(self, keys: Interval, size: int) -> list[bytes]:
-        """Return the first `size` live keys of an interval, however long they are."""
-        return _first(self._live, keys, size)
-
     @property
     def key_count(self) -> int:
         """The number of live keys."""
@@ -201,7 +187,7 @@ class KeyIndex:
             yield int.from_bytes(packed, signed=True)
 
     def __eq__(self, other: object) -> bool:
-        names = ("memory_bytes", "_shards", "_live", "_deleted", "_leased", "large_values")
+        names = ("memory_bytes", "_shards", "_live", "_deleted", "_leased")
         return isinstance(other, KeyIndex) and all(getattr(self, name) == getattr(other, name) for name in names)
 
     __hash__ = None  # type: ignore[assignment]
@@ -231,15 +217,12 @@ class KeyIndex:
             del shard[key]  # so that the dict and the list share one copy of the key
             self._add_to_journal(header, key, 1 if is_live else -1)
         shard[key] = header
-        old_length = 0 if old is None else int.from_bytes(old[_LENGTH])
-        if old_length >= LARGE_VALUE_BYTES or header[_LENGTH] >= _LARGE:
-            self.large_values.update(key, old_length, int.from_bytes(header[_LENGTH]))
         old_lease = _ZERO if old is None else old[_LEASE]
         if header[_LEASE] != old_lease:
             self._change_lease(key, old_lease, header[_LEASE])
 
     def update_live_key_with_same_lease(self, key: bytes, header: bytes) -> None:
-        """Like `set`, but faster, for a live key that stays live and keeps its lease. Neither value may be large."""
+        """Like `set`, but faster, for a live key that stays live and keeps its lease."""
         self._shards[hash(key) % _SHARDS][key] = header
 
     def add_new_keys_without_lease(self, keys: list[bytes], headers: list[bytes]) -> None:
@@ -248,8 +231,6 @@ class KeyIndex:
         for key, header in zip(keys, headers, strict=True):
             shards[hash(key) % _SHARDS][key] = header
             add(key)
-            if header[_LENGTH] >= _LARGE:
-                self.large_values.update(key, 0, int.from_bytes(header[_LENGTH]))
         self.memory_bytes += sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
         self._extend_journal(headers[0], keys, 1)
 
@@ -261,8 +242,6 @@ class KeyIndex:
             old = shard.pop(key)
             if old[_LEASE] != _ZERO:
                 self._change_lease(key, old[_LEASE], _ZERO)
-            if old[_LENGTH] >= _LARGE:
-                self.large_values.update(key, int.from_bytes(old[_LENGTH]), 0)
             shard[key] = tombstone
             remove(key)
             add(key)
@@ -340,7 +319,7 @@ class KeyIndexLoader:
         self._in_background = in_background
         self._index = KeyIndex()
         self._keys: list[bytes] = []
-        self._special: dict[bytes, bytes] = {}
+        self._deleted_or_leased: dict[bytes, bytes] = {}
         self._newest_header = _ZERO
 
     def add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> None:
@@ -349,23 +328,23 @@ class KeyIndexLoader:
             for key, header in zip(keys, headers, strict=True):
                 self._index.set(key, header)
             return
-        shards, special, add_key = self._index._shards, self._special, self._keys.append  # noqa: SLF001
+        shards, deleted_or_leased, add_key = self._index._shards, self._deleted_or_leased, self._keys.append  # noqa: SLF001
         for key, header in zip(keys, headers, strict=True):
             shard = shards[hash(key) % _SHARDS]
             if shard.setdefault(key, header) is header:  # this is the key's first row
                 add_key(key)
             else:
                 shard[key] = header
-                special.pop(key, None)
-            if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO or header[_LENGTH] >= _LARGE:
-                special[key] = header
+                deleted_or_leased.pop(key, None)
+            if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
+                deleted_or_leased[key] = header
         self._newest_header = headers[-1]
 
     def finish(self) -> KeyIndex:
         """Return the index. The loader cannot be used again."""
         if not self._in_background:
-            self._index._finish_loading(self._keys, self._special, self._newest_header)  # noqa: SLF001
-            self._keys, self._special = [], {}
+            self._index._finish_loading(self._keys, self._deleted_or_leased, self._newest_header)  # noqa: SLF001
+            self._keys, self._deleted_or_leased = [], {}
         return self._index
 
 

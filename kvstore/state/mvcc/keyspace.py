@@ -21,7 +21,6 @@ from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
 from kvstore.state.mvcc.history_table import KEY_CHANGES_PER_SKIP_LINK, ROW_HEADER, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.mvcc.large_values import LARGE_VALUE_BYTES
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
 from kvstore.state.state_hash import StateHash
 
@@ -290,7 +289,7 @@ class Keyspace:
         revision = revision or self.revision + 1
         old = self.index.get(key)
         old_fields = _NO_HEADER if old is None else _unpack(old)  # a plain tuple, which is faster than a `RowHeader`
-        previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = old_fields
+        previous, _, create_revision, old_version, old_lease, _, _, skip_link, skip_count = old_fields
         if created_and_version is None:
             create_revision, version = create_revision or revision, old_version + 1
             self.put_count += 1
@@ -312,8 +311,7 @@ class Keyspace:
         )
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
-        is_small = old_length < LARGE_VALUE_BYTES and len(value) < LARGE_VALUE_BYTES
-        if version and old_version and lease == old_lease and is_small:
+        if version and old_version and lease == old_lease:
             self.index.update_live_key_with_same_lease(key, packed)
         else:
             self.index.set(key, packed)

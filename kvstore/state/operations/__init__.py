@@ -43,7 +43,4 @@ _RULES: Final = _load_rules()
 EXTENSIONS: Final = {f"request_{name}": rules for name, rules in _RULES.items()}
 """The rules of each extension, by its field in `RequestOp`."""
 
-EXTENSIONS_BY_RESPONSE: Final = {f"response_{name}": rules for name, rules in _RULES.items()}
-"""The same, by its field in `ResponseOp`."""
-
 RESPONSE_FIELDS: Final = {f"request_{name}": f"response_{name}" for name in _RULES}

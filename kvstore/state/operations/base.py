@@ -2,14 +2,11 @@
 
 What an extension writes depends on the stored data. So that a rejection still needs no rollback, it runs on a `Draft`
 while the transaction is planned, and its writes reach the key space when the transaction is executed. It sees the state
-before the transaction, with the writes of earlier extensions. No put or delete may write the same keys.
-
-A key gets one row per revision. If several extensions of a transaction write it, its final value is therefore stored at
-the first of them, and a range between them already sees that value. An operation whose users would notice raises
-`DuplicateKey` instead if its key is in `draft.writes`.
+before the transaction, and no other operation may write the same keys. Its request and its response must be small:
+values are written and read with etcd's operations, for which the node reserves memory.
 
 All replicas must get the same answers from these rules, also when they replay the log of an earlier release
-(Determinism). The exceptions are `read_bytes` and `required_version`, which only the node that receives a request asks.
+(Determinism). The exception is `required_version`, which only the node that receives a request asks.
 """
 
 from abc import ABC, abstractmethod
@@ -18,23 +15,18 @@ from typing import Generic, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from kvstore.state.draft import Draft
-from kvstore.state.mvcc.key_index import KeyIndex
 
 RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Access(NamedTuple):
-    """The permissions that an operation needs on a key or, with `range_end` as in a request, on a range of keys.
-
-    `other_reads` has the start and end of any further range that it reads.
-    """
+    """The permissions that an operation needs on a key or, with `range_end` as in a request, on a range of keys."""
 
     key: bytes
     range_end: bytes
     reads: bool
     writes: bool
-    other_reads: tuple[tuple[bytes, bytes], ...] = ()
 
 
 class NewRow(NamedTuple):
@@ -67,28 +59,9 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
     def plan(self, draft: Draft, request: RequestT) -> ResponseT:
         """Write to the draft and return the response, or raise `RequestRejected`.
 
-        The draft charges each access to the command's budget. Charge a stored value that the response returns with
-        `draft.budget.charge_returned_value`. Write no value longer than `limits.REQUEST_BYTES_MAX`.
+        Charge each key that it reads with `draft.budget.charge_access`. The draft charges for its puts.
         """
 
     @abstractmethod
-    def new_rows(self, index: KeyIndex, request: RequestT) -> list[NewRow]:
-        """Estimate what counts against the quota. A request with no rows is applied even when the store is full.
-
-        A row holds the whole value, so count stored bytes that it repeats: `index.value_length` has them.
-        """
-
-    @abstractmethod
-    def drop_values(self, request: RequestT) -> None:
-        """Clear the large fields of a request that has `new_rows`, to keep them out of the log of a full store."""
-
-    @abstractmethod
-    def read_bytes(self, index: KeyIndex, request: RequestT) -> int:
-        """Return the most bytes of stored values that `plan` would read now, disregarding a few kilobytes.
-
-        The node limits a caller's writes in flight by this, and reserves as much memory for the response.
-        """
-
-    @abstractmethod
-    def returned_bytes(self, response: ResponseT) -> int:
-        """Return the bytes of keys and values in a response, which count against the limits of the response cache."""
+    def new_rows(self, request: RequestT) -> list[NewRow]:
+        """Estimate what counts against the quota. A request with no rows is applied even when the store is full."""

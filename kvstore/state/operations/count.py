@@ -6,7 +6,6 @@ from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.state.draft import Draft
 from kvstore.state.intervals import interval
-from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations.base import Access, Extension, NewRow
 
 
@@ -27,17 +26,8 @@ class CountRules(Extension[RangeRequest, RangeResponse]):
         draft.budget.charge_access(0)
         return RangeResponse(count=draft.keyspace.index.count(interval(request.key, request.range_end)))
 
-    def new_rows(self, index: KeyIndex, request: RangeRequest) -> list[NewRow]:
+    def new_rows(self, request: RangeRequest) -> list[NewRow]:
         return []
-
-    def drop_values(self, request: RangeRequest) -> None:
-        pass
-
-    def read_bytes(self, index: KeyIndex, request: RangeRequest) -> int:
-        return 0
-
-    def returned_bytes(self, response: RangeResponse) -> int:
-        return 0
 
 
 RULES: Final = CountRules()

@@ -1,7 +1,7 @@
 """Counters: keys whose value is a signed 64-bit integer in decimal text, which the state machine adds to.
 
 An increment is an operation of a transaction (`IncrementOp`), or a command of its own (`Increment`), which can also
-give a new counter a lease. A client's command has one delta. Stored logs and archives may hold up to 512 in one.
+give a new counter a lease. The command exists for speed: a contended counter takes a fifth less of the node's time.
 """
 
 import re
@@ -11,8 +11,7 @@ from kvproto.command_pb2 import Increment, IncrementResponse
 from kvproto.etcd.rpc_pb2 import IncrementOp, IncrementResult
 
 from kvstore.state.draft import Draft
-from kvstore.state.errors import CounterOverflow, DuplicateKey, KeyNotProvided, NotAnInteger
-from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.errors import CounterOverflow, KeyNotProvided, NotAnInteger
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.operations.base import Access, Extension, NewRow
 
@@ -35,25 +34,15 @@ class IncrementRules(Extension[IncrementOp, IncrementResult]):
         return Access(request.key, b"", reads=True, writes=True)  # the response reveals the value
 
     def plan(self, draft: Draft, request: IncrementOp) -> IncrementResult:
-        if request.key in draft.writes:
-            raise DuplicateKey  # as for two puts
         value = _read(draft.keyspace, request.key) + request.delta
         if value not in _VALUES:
             raise CounterOverflow
-        draft.set(request.key, b"%d" % value, draft.lease(request.key))
+        header = draft.keyspace.live_header(request.key)
+        draft.put(request.key, b"%d" % value, header.lease if header else 0)
         return IncrementResult(value=value)
 
-    def new_rows(self, index: KeyIndex, request: IncrementOp) -> list[NewRow]:
+    def new_rows(self, request: IncrementOp) -> list[NewRow]:
         return [NewRow(request.key, 0)]
-
-    def drop_values(self, request: IncrementOp) -> None:
-        pass
-
-    def read_bytes(self, index: KeyIndex, request: IncrementOp) -> int:
-        return 0  # a value that is too long for a counter is not read
-
-    def returned_bytes(self, response: IncrementResult) -> int:
-        return 0
 
 
 RULES: Final = IncrementRules()
@@ -88,20 +77,6 @@ def new_rows_of_increment(request: Increment) -> list[NewRow]:
     if request.HasField("lease_if_missing"):
         rows.append(NewRow(b"", 0))
     return rows
-
-
-def cut_increment(request: Increment, text: bytes, revisions: int) -> None:
-    """Drop the deltas that follow the first `revisions` writes to a counter whose value is `text`, empty if missing.
-
-    A delta that overflows writes nothing.
-    """
-    value = int(text) if _DECIMAL.fullmatch(text) else 0
-    for index, delta in enumerate(request.deltas):
-        if not revisions:
-            del request.deltas[index:]
-            return
-        if value + delta in _VALUES:
-            value, revisions = value + delta, revisions - 1
 
 
 def _read(keyspace: Keyspace, key: bytes) -> int:

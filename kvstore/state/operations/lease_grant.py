@@ -6,7 +6,6 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse
 
 from kvstore.state.draft import Draft
 from kvstore.state.errors import LeaseExists
-from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations.base import Access, Extension, NewRow
 
 
@@ -30,17 +29,8 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
         draft.leases[request.ID] = ttl_s
         return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
 
-    def new_rows(self, index: KeyIndex, request: LeaseGrantRequest) -> list[NewRow]:
+    def new_rows(self, request: LeaseGrantRequest) -> list[NewRow]:
         return [NewRow(b"", 0)]
-
-    def drop_values(self, request: LeaseGrantRequest) -> None:
-        pass
-
-    def read_bytes(self, index: KeyIndex, request: LeaseGrantRequest) -> int:
-        return 0
-
-    def returned_bytes(self, response: LeaseGrantResponse) -> int:
-        return 0
 
 
 RULES: Final = LeaseGrantRules()

@@ -156,7 +156,7 @@ class DeleteRangeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ..., prev_kvs: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ...) -> None: ...
 
 class RequestOp(_message.Message):
-    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "request_lease_grant", "request_count", "request_increment", "request_queue")
+    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "request_lease_grant", "request_count", "request_increment")
     REQUEST_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_PUT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
@@ -164,7 +164,6 @@ class RequestOp(_message.Message):
     REQUEST_LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_COUNT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_INCREMENT_FIELD_NUMBER: _ClassVar[int]
-    REQUEST_QUEUE_FIELD_NUMBER: _ClassVar[int]
     request_range: RangeRequest
     request_put: PutRequest
     request_delete_range: DeleteRangeRequest
@@ -172,11 +171,10 @@ class RequestOp(_message.Message):
     request_lease_grant: LeaseGrantRequest
     request_count: RangeRequest
     request_increment: IncrementOp
-    request_queue: QueueOp
-    def __init__(self, request_range: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[PutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., request_lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., request_count: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_increment: _Optional[_Union[IncrementOp, _Mapping]] = ..., request_queue: _Optional[_Union[QueueOp, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_range: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[PutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., request_lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., request_count: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_increment: _Optional[_Union[IncrementOp, _Mapping]] = ...) -> None: ...
 
 class ResponseOp(_message.Message):
-    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn", "response_lease_grant", "response_count", "response_increment", "response_queue")
+    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn", "response_lease_grant", "response_count", "response_increment")
     RESPONSE_RANGE_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_PUT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
@@ -184,7 +182,6 @@ class ResponseOp(_message.Message):
     RESPONSE_LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_COUNT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_INCREMENT_FIELD_NUMBER: _ClassVar[int]
-    RESPONSE_QUEUE_FIELD_NUMBER: _ClassVar[int]
     response_range: RangeResponse
     response_put: PutResponse
     response_delete_range: DeleteRangeResponse
@@ -192,8 +189,7 @@ class ResponseOp(_message.Message):
     response_lease_grant: LeaseGrantResponse
     response_count: RangeResponse
     response_increment: IncrementResult
-    response_queue: QueueResult
-    def __init__(self, response_range: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[PutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., response_lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., response_count: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_increment: _Optional[_Union[IncrementResult, _Mapping]] = ..., response_queue: _Optional[_Union[QueueResult, _Mapping]] = ...) -> None: ...
+    def __init__(self, response_range: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[PutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., response_lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., response_count: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_increment: _Optional[_Union[IncrementResult, _Mapping]] = ...) -> None: ...
 
 class IncrementOp(_message.Message):
     __slots__ = ("key", "delta")
@@ -208,112 +204,6 @@ class IncrementResult(_message.Message):
     VALUE_FIELD_NUMBER: _ClassVar[int]
     value: int
     def __init__(self, value: _Optional[int] = ...) -> None: ...
-
-class QueueOp(_message.Message):
-    __slots__ = ("action", "name", "value", "duration_ms", "unique", "token", "job_id", "attempts_max", "backoff_ms", "time_limit_ms", "is_liable", "accepts_suspect", "preferred", "is_final", "keeps_place", "place", "state")
-    class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-        __slots__ = ()
-        ENQUEUE: _ClassVar[QueueOp.Action]
-        TAKE: _ClassVar[QueueOp.Action]
-        RENEW: _ClassVar[QueueOp.Action]
-        FINISH: _ClassVar[QueueOp.Action]
-        FAIL: _ClassVar[QueueOp.Action]
-        RELEASE: _ClassVar[QueueOp.Action]
-        RETRY: _ClassVar[QueueOp.Action]
-        DISCARD: _ClassVar[QueueOp.Action]
-        CANCEL: _ClassVar[QueueOp.Action]
-        PURGE: _ClassVar[QueueOp.Action]
-        RETRY_ALL: _ClassVar[QueueOp.Action]
-    ENQUEUE: QueueOp.Action
-    TAKE: QueueOp.Action
-    RENEW: QueueOp.Action
-    FINISH: QueueOp.Action
-    FAIL: QueueOp.Action
-    RELEASE: QueueOp.Action
-    RETRY: QueueOp.Action
-    DISCARD: QueueOp.Action
-    CANCEL: QueueOp.Action
-    PURGE: QueueOp.Action
-    RETRY_ALL: QueueOp.Action
-    class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-        __slots__ = ()
-        ANY: _ClassVar[QueueOp.State]
-        WAITING: _ClassVar[QueueOp.State]
-        DELAYED: _ClassVar[QueueOp.State]
-        TAKEN: _ClassVar[QueueOp.State]
-        FAILED: _ClassVar[QueueOp.State]
-    ANY: QueueOp.State
-    WAITING: QueueOp.State
-    DELAYED: QueueOp.State
-    TAKEN: QueueOp.State
-    FAILED: QueueOp.State
-    ACTION_FIELD_NUMBER: _ClassVar[int]
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    VALUE_FIELD_NUMBER: _ClassVar[int]
-    DURATION_MS_FIELD_NUMBER: _ClassVar[int]
-    UNIQUE_FIELD_NUMBER: _ClassVar[int]
-    TOKEN_FIELD_NUMBER: _ClassVar[int]
-    JOB_ID_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
-    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
-    IS_LIABLE_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
-    PREFERRED_FIELD_NUMBER: _ClassVar[int]
-    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
-    KEEPS_PLACE_FIELD_NUMBER: _ClassVar[int]
-    PLACE_FIELD_NUMBER: _ClassVar[int]
-    STATE_FIELD_NUMBER: _ClassVar[int]
-    action: QueueOp.Action
-    name: bytes
-    value: bytes
-    duration_ms: int
-    unique: bytes
-    token: int
-    job_id: int
-    attempts_max: int
-    backoff_ms: int
-    time_limit_ms: int
-    is_liable: bool
-    accepts_suspect: bool
-    preferred: _containers.RepeatedScalarFieldContainer[bytes]
-    is_final: bool
-    keeps_place: bool
-    place: bytes
-    state: QueueOp.State
-    def __init__(self, action: _Optional[_Union[QueueOp.Action, str]] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., duration_ms: _Optional[int] = ..., unique: _Optional[bytes] = ..., token: _Optional[int] = ..., job_id: _Optional[int] = ..., attempts_max: _Optional[int] = ..., backoff_ms: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., is_liable: bool = ..., accepts_suspect: bool = ..., preferred: _Optional[_Iterable[bytes]] = ..., is_final: bool = ..., keeps_place: bool = ..., place: _Optional[bytes] = ..., state: _Optional[_Union[QueueOp.State, str]] = ...) -> None: ...
-
-class QueueResult(_message.Message):
-    __slots__ = ("job_id", "now_ms", "has_more", "value", "attempt", "failures", "is_redelivered", "is_suspect", "backoff_ms", "time_limit_ms", "has_schedules", "preferred", "count", "place")
-    JOB_ID_FIELD_NUMBER: _ClassVar[int]
-    NOW_MS_FIELD_NUMBER: _ClassVar[int]
-    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
-    VALUE_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    FAILURES_FIELD_NUMBER: _ClassVar[int]
-    IS_REDELIVERED_FIELD_NUMBER: _ClassVar[int]
-    IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
-    BACKOFF_MS_FIELD_NUMBER: _ClassVar[int]
-    TIME_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
-    HAS_SCHEDULES_FIELD_NUMBER: _ClassVar[int]
-    PREFERRED_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
-    PLACE_FIELD_NUMBER: _ClassVar[int]
-    job_id: int
-    now_ms: int
-    has_more: bool
-    value: bytes
-    attempt: int
-    failures: int
-    is_redelivered: bool
-    is_suspect: bool
-    backoff_ms: int
-    time_limit_ms: int
-    has_schedules: bool
-    preferred: int
-    count: int
-    place: bytes
-    def __init__(self, job_id: _Optional[int] = ..., now_ms: _Optional[int] = ..., has_more: bool = ..., value: _Optional[bytes] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., is_redelivered: bool = ..., is_suspect: bool = ..., backoff_ms: _Optional[int] = ..., time_limit_ms: _Optional[int] = ..., has_schedules: bool = ..., preferred: _Optional[int] = ..., count: _Optional[int] = ..., place: _Optional[bytes] = ...) -> None: ...
 
 class Compare(_message.Message):
     __slots__ = ("result", "target", "key", "version", "create_revision", "mod_revision", "value", "lease", "range_end")

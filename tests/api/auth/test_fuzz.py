@@ -16,7 +16,7 @@ from tests.waiting import WAIT_S
 short_and_long = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.soak)])
 
 ODD_VALUES = (None, True, [], {}, [None], [[{}]], 0.5, 1e308, float("inf"), float("nan"), 10**400, "1e999", "\ud800")
-ANONYMOUS_ONLY = {"Lock", "QueueWait", "Campaign", "Observe", "Watch", "AuthDisable"}
+ANONYMOUS_ONLY = {"Lock", "Campaign", "Observe", "Watch", "AuthDisable"}
 """Methods that are called only without a token, since an authorized call could wait forever or end access control."""
 
 

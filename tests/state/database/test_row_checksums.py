@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.state.database.printable import unprintable_patterns
+from kvstore.before_1_0.printable import unprintable_patterns
 from kvstore.state.database.schema import check_format, create_or_validate
 from kvstore.state.database.tables import AUTHORS, table_row_checksum
 from kvstore.state.errors import StateCorrupt

@@ -11,27 +11,21 @@ from random import Random
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from kvproto.command_pb2 import AuthCommand, CommandBatch, Entry
-from kvproto.etcd.rpc_pb2 import QueueOp, RequestOp
+from kvproto.etcd.rpc_pb2 import RequestOp
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Noop, Payload, Value, make_acceptor_id
-from kvstore.state.apply import is_obsolete
 from kvstore.state.auth import ANONYMOUS, INTERNAL_CREDENTIAL
-from kvstore.state.intervals import Interval
-from kvstore.state.steady_clock import PLAUSIBLE_FROM_MS
 from kvstore.state.store import Store
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.accounts import auth_entry, enable_auth
-from tests.state.helpers import txn
 
-QUEUES = (b"a/q", b"b/q")
 LARGE_VALUE_BYTES = 20_000
 
 _KEYS = (b"a/1", b"a/2", b"b/1", b"b/2", b"r/1", b"w/1", b"a/", b"b/")
 _RANGE_ENDS = (b"a0", b"b0", b"b/2", b"\0")
 _NAMES = ("root", "alice", "bob", "nobody", "ann\U0001fa77")  # of users and roles; see `enable_auth`
 _SENDERS = ("a node", "root", "alice", "alice", "bob", "nobody")
-_TOKENS = (1, 2, 3)
 _LEASES = (1, 2, -1)
 _PHASE_SLOTS = 10
 _NESTING_MAX = 4  # of messages below an entry
@@ -44,14 +38,7 @@ _CHANCES = {
     "revision": 0.3,
     "CompactionRequest.revision": 1.0,
     "PutRequest.lease": 0.25,
-    "job_id": 0.1,
-    "unique": 0.3,
-    "preferred": 0.2,
-    "place": 0.5,
-    **dict.fromkeys(["is_liable", "accepts_suspect", "is_final", "keeps_place", "time_limit_ms", "steady_ms"], 0.5),
-    "since_outage_ms": 0.2,
     "lease_if_missing": 0.7,
-    "is_overdrawn": 0.7,
     "resets_time": 0.1,
     "uptime_ms": 0.1,
     "acknowledged_below": 0.3,
@@ -64,7 +51,7 @@ _CHANCES = {
 # How likely a phase is to use a kind of command or operation, where it is not 1.
 _WEIGHTS = {
     "txn": 12,
-    "request_queue": 8,
+    "request_increment": 3,
     "request_put": 8,
     **dict.fromkeys(["increment", "lease_revoke"], 6),
     **dict.fromkeys(["put", "lease_grant", "update_leases", "auth"], 3),
@@ -72,13 +59,13 @@ _WEIGHTS = {
 
 
 class Generator:
-    """Draws slots for `store`, which it reads to aim at the users, revisions and jobs that exist."""
+    """Draws slots for `store`, which it reads to aim at the users and revisions that exist."""
 
     def __init__(self, seed: int, store: Store) -> None:
         self._rng = Random(seed)
         self._store = store
         self._sequences: dict[int, int] = {}
-        self._time_ms = PLAUSIBLE_FROM_MS
+        self._time_ms = 1_800_000_000_000
         self._ballot = (1, 1)
         self._epoch = 0
 
@@ -107,9 +94,7 @@ class Generator:
         self._chances = _CHANCES | {"quota_room": rng.choice((0, 0, 0.7)), "compare": rng.choice((0, 0.5))}
         self._keys = rng.sample(_KEYS, rng.choice((2, 4, len(_KEYS))))
         self._leases = rng.sample(_LEASES, rng.choice((1, 2, len(_LEASES))))
-        self._queue = rng.choice((QUEUES[0], *QUEUES))
         self._senders = {field.name: rng.choice(_SENDERS) for field in Entry.DESCRIPTOR.fields}  # the usual one
-        self._queue_key_chance = rng.choice((0, 0.5))
         self._large_value_chance = rng.choice((0, 0.05, 0.5))
 
     def _preparation(self) -> list[Entry]:
@@ -122,11 +107,6 @@ class Generator:
         if rng.random() < 0.7:
             entries.append(Entry(delete_range={"key": b"a", "range_end": b"x"}, credential=INTERNAL_CREDENTIAL))
             entries += [Entry(lease_revoke={"ID": lease}, credential=INTERNAL_CREDENTIAL) for lease in _LEASES]
-        if rng.random() < 0.7:  # most steps of a queue need a job that is taken
-            for token in _TOKENS:
-                take = QueueOp(name=self._queue, action=QueueOp.TAKE, token=token, duration_ms=100, attempts_max=3)
-                for step in (QueueOp(name=self._queue, action=QueueOp.ENQUEUE), take):
-                    entries.append(Entry(txn=txn(success=[step]), credential=INTERNAL_CREDENTIAL))
         return entries
 
     def _configuration(self) -> ClusterConfiguration:
@@ -145,8 +125,6 @@ class Generator:
         self._fill(batch, depth=-1)
         for entry in batch.entries:
             self._number(entry)
-        if is_obsolete(batch):
-            batch.version = LATEST_CLUSTER_VERSION
         # Without a session, or under an alarm, most commands are rejected before they reach anything.
         if len(self._store._sessions._sessions) < 2:
             batch.entries.add(open_session={})
@@ -219,15 +197,6 @@ class Generator:
         if field.enum_type:
             return self._enum_value(field)
         match message.DESCRIPTOR.name, field.name:
-            case "QueueOp", "name":
-                return self._queue
-            case "QueueOp", "value":
-                return self._value() if message.action == QueueOp.ENQUEUE else b"error"
-            case "QueueOp", "preferred":
-                return rng.choice(QUEUES)
-            case "QueueOp", "place":
-                keys = self._queue_keys(rng.choice((b"due", b"taken", b"failed")))
-                return rng.choice(keys).removeprefix(self._queue + b"/") if keys else b"due"
             case "AuthRoleRevokePermissionRequest", name if rng.random() < 0.7:  # one that `enable_auth` grants
                 return {"role": "alice", "key": b"r/", "range_end": b"r0"}[name]
             case "CommandBatch", "version":
@@ -250,7 +219,7 @@ class Generator:
                 return rng.choice(_NAMES)
             case _, "password" | "hashedPassword" | "reset_root_password" | "client_urls" | "peer_urls":
                 return rng.choice(_NAMES)
-            case _, "token_hash" | "unique":
+            case _, "token_hash":
                 return rng.choice((b"1", b"2", b"3"))
             case _, "credential":
                 return self._credential(message.WhichOneof("command"))
@@ -258,25 +227,19 @@ class Generator:
                 return store.revision - rng.choice((0, 0, 1, 2, 5, 20, -1))
             case _, "decided_end" | "unused_since_slot":
                 return max(0, store.applied_end - rng.choice((0, 1, 3, 10)))
-            case _, "job_id":
-                return rng.choice([int(key[-19:]) for key in self._queue_keys(b"values")] or [1])
-            case _, "time_ms" | "steady_ms":
+            case _, "time_ms":
                 return self._time_ms
             case _, "now_s" | "expires_at_s":
                 return store.applied_end + rng.randrange(20)
             case _, "elapsed_ms":
                 return rng.choice((10, 500, 2000))
-            case _, "duration_ms" | "backoff_ms" | "time_limit_ms" | "since_outage_ms":
-                return rng.choice((0, 0, 0, 1, 100))
             case _, "size_bytes":
                 return rng.choice((0, 0, 0, 500, 100_000))
-            case _, "token":
-                return rng.choice(_TOKENS)
             case _, "member_id":  # of a batch; any other raises an alarm at the quota
                 return rng.choice((0, 0, 0, 1))
             case _, "node_id" | "member_ids" | "memberID" | "acceptor_id":
                 return rng.randrange(4)
-            case _, "limit" | "version" | "attempts_max" | "txn_operations_max":
+            case _, "limit" | "version" | "txn_operations_max":
                 return rng.randint(1, 3)
             case _, "incarnation" | "number" | "batch_number" | "start_id" | "uptime_ms" | "boot_id":
                 return rng.choice((1, 1, 1, 2))
@@ -286,28 +249,18 @@ class Generator:
         values = [value.number for value in field.enum_type.values]
         if self._rng.random() < 0.01:
             return max(values) + 1
-        if field.enum_type.name == "Action":
-            values += [QueueOp.ENQUEUE, QueueOp.TAKE, QueueOp.RENEW, QueueOp.FINISH]
         return self._rng.choice(values)
 
     def _key(self) -> bytes:
-        """Return one of the few keys, or at times one that is new or belongs to a queue."""
+        """Return one of the few keys, or at times one that is new."""
         rng = self._rng
-        if rng.random() < self._queue_key_chance:
-            part = rng.choice((b"due", b"taken", b"taken", b"failed", b"holders", b"unique", b"values", b"last-id"))
-            if keys := self._queue_keys(part):
-                return rng.choice(keys)
         key = rng.choice(self._keys)
         return key + b"-%d" % rng.randrange(1000) if rng.random() < 0.3 else key
 
-    def _queue_keys(self, part: bytes) -> list[bytes]:
-        start = b"%b/%b" % (self._queue, part)
-        return self._store.key_index.first_keys(Interval(start, start + b"0"), 5)
-
     def _value(self) -> bytes:
-        """Return a value, which is often a counter's, and at times a queue's entry with a long tail."""
+        """Return a value, which is often a counter's, and at times large."""
         if self._rng.random() < self._large_value_chance:
-            return b"attempts=1 token=1 round=1 unique=\n".ljust(LARGE_VALUE_BYTES, b"x")
+            return b"x" * LARGE_VALUE_BYTES
         return self._rng.choice((b"", b"1", b"1", b"41", b"text"))
 
     def _credential(self, command: str) -> int:

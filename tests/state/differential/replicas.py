@@ -10,7 +10,7 @@ from random import Random
 from unittest import mock
 
 from kvproto.command_pb2 import CommandBatch
-from kvproto.etcd.rpc_pb2 import KeyValue, PutRequest, TxnRequest
+from kvproto.etcd.rpc_pb2 import KeyValue
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
@@ -23,12 +23,9 @@ from kvstore.replica.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.limits import StateLimits
-from kvstore.state.operations import EXTENSIONS
-from kvstore.state.operations.base import NewRow
-from kvstore.state.permissions import flatten_txn
 from kvstore.state.results import PutBatchResult, Result
 from kvstore.state.store import Store
-from tests.state.differential.commands import LARGE_VALUE_BYTES, QUEUES, Generator
+from tests.state.differential.commands import Generator
 from tests.state.helpers import collect_garbage, get, new_store, verify
 
 SMALL_LIMITS = StateLimits(sessions_max=3, responses_per_session_max=4, response_bytes_per_session_max=200)
@@ -190,29 +187,6 @@ def all_pairs(store: Store, **options: int) -> list[KeyValue]:
     return list(store.range(get(b"\0", b"\0", **options)).kvs)
 
 
-def check_writes(batch: CommandBatch, store: Store, *, since_revision: int) -> None:
-    """Check that a batch wrote no large value that it did not pay for, and in an overdrawn store only queues' keys."""
-    is_overdrawn = batch.quota_room.is_overdrawn and not batch.quota_room.size_bytes
-    put_keys = set()
-    for entry in batch.entries:
-        put_keys.update(entry.put_batch.keys)
-        put_keys.update(part.key for part in (entry.put, *flatten_txn(entry.txn)) if isinstance(part, PutRequest))
-        put_keys.update(row.key for row in new_rows_of_extensions(entry.txn, store))
-    for pair in all_pairs(store, min_mod_revision=since_revision + 1):
-        is_paid_for = pair.key in put_keys or b"/values/" in pair.key
-        assert len(pair.value) < LARGE_VALUE_BYTES or is_paid_for, f"a command copied a large value to {pair.key}"
-        assert pair.key.startswith(QUEUES) or not is_overdrawn, f"an overdrawn store wrote {pair.key}"
-
-
-def new_rows_of_extensions(txn: TxnRequest, store: Store) -> Iterator[NewRow]:
-    for operation in (*txn.success, *txn.failure):
-        kind = operation.WhichOneof("request")
-        if kind == "request_txn":
-            yield from new_rows_of_extensions(operation.request_txn, store)
-        elif kind in EXTENSIONS:
-            yield from EXTENSIONS[kind].new_rows(store.key_index, getattr(operation, kind))
-
-
 def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, list[Result]]]:
     """Apply random slots to all kinds of replica, assert that they agree, and yield each batch with its results."""
     rng = Random(seed)
@@ -223,17 +197,15 @@ def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, 
     for slot, value in enumerate(islice(Generator(seed, store).slots(), slots)):
         if slot == archive_from:
             archive, base_revision = ArchivedLog(directory, store), store.revision
-        revision, batch = store.revision, batch_of(value)
+        batch = batch_of(value)
         results = first.apply(value)
         for other in others:
             where = f"seed {seed}, slot {slot}, {type(other).__name__}"
             assert other.apply(value) == results, f"the results differ at {where}: {batch}"
-            assert other.store.steady == store.steady, f"the clocks differ at {where}: {batch}"
             assert other.store.state_hash == store.state_hash, f"the hashes differ at {where}: {batch}"
         if archive is not None:
             archive.add(value, results)
         if batch is not None:
-            check_writes(batch, store, since_revision=revision)
             yield batch, results
     if archive is not None:
         archive.check_latest()

@@ -17,24 +17,18 @@ SLACK_BYTES = LARGE_VALUE_BYTES // 2  # the rules may disregard all but the gene
 
 def check_plan(rules, plan, draft: Draft, request, read_lengths: list[int]):
     """Run `plan`, and compare what it reads, writes and returns with the other rules."""
-    index, before = draft.keyspace.index, dict(draft.writes)
-    access, rows, read_bytes = rules.access(request), rules.new_rows(index, request), rules.read_bytes(index, request)
+    keys_before, access = len(draft.keys), rules.access(request)
     read_lengths.clear()
     try:
         response = plan(draft, request)
     finally:
-        assert sum(read_lengths) <= read_bytes + SLACK_BYTES, f"`read_bytes` is too low for {request}"
-    assert response.ByteSize() <= rules.returned_bytes(response) + SLACK_BYTES, f"`returned_bytes` is low for {request}"
-    assert access.reads or not rules.returned_bytes(response), f"`access` lacks a read for {request}"
-    written = {key: write for key, write in draft.writes.items() if key not in before or before[key] != write}
-    for key in written:
+        assert sum(read_lengths) <= SLACK_BYTES, f"no memory is reserved for the values that {request} reads"
+    assert response.ByteSize() <= SLACK_BYTES, f"no memory is reserved for the response to {request}"
+    assert access.reads or not read_lengths, f"`access` lacks a read for {request}"
+    for key in draft.keys[keys_before:]:
         assert access.writes, f"`access` lacks a write for {request}"
         assert key in interval(access.key, access.range_end), f"`access` lacks the key {key} for {request}"
-    # A value that moves to another key is paid for by the row that it leaves.
-    moved_bytes = sum(index.value_length(key) for key, write in written.items() if write is None)
-    added_bytes = sum(len(write[0]) for write in written.values() if write) - moved_bytes
-    if not before:  # the estimate cannot know what earlier operations have written
-        assert added_bytes <= sum(row.value_bytes for row in rows) + SLACK_BYTES, f"`new_rows` is too low for {request}"
+        assert key in [row.key for row in rules.new_rows(request)], f"`new_rows` lacks the key {key} for {request}"
     return response
 
 

@@ -1,4 +1,4 @@
-"""A node keeps the jobs in the data of earlier builds, and refuses the steps that it could not replay as they did.
+"""The queues in the data of earlier builds become ordinary keys, and steps that are still to be replayed are refused.
 
 Each file in `queues` has the data directory of a cleanly stopped node, a backup and an archive. Their queue `mail` has
 jobs whose values name their states. The archive's base has those, and its segments add a job to the queue `other`.
@@ -11,9 +11,13 @@ from pathlib import Path
 
 import pytest
 from kvclient import Client
+from kvproto.command_pb2 import CommandBatch
+from kvproto.etcd.rpc_pb2 import RequestOp, TxnRequest
 
+from kvstore.state.errors import UnknownCommand
 from tests.e2e.clusters import kv_admin
 from tests.releases.make_fixture import start
+from tests.state.helpers import apply_batches, entry, new_store
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -26,9 +30,13 @@ def restore(source, node, *options) -> None:
     kv_admin("restore", source, "--data-dir", node.directory, "--bump-revision=0", *options)
 
 
+def values_under(client: Client, prefix: str) -> set[bytes]:
+    return {pair.value for pair in client.get(prefix, prefix=True)}
+
+
 @pytest.mark.parametrize("source", ["data", "backup.db", "archive"])
 @pytest.mark.parametrize("fixture", [CLAIMS, STEPS], ids=["claims", "steps"])
-def test_jobs_in_every_state_are_kept(fixture, source, files, node):
+def test_jobs_are_kept_as_keys(fixture, source, files, node):
     stops_early = (fixture, source) == (STEPS, "archive")
     if source == "data":
         (files / "data").rename(node.directory)
@@ -36,26 +44,19 @@ def test_jobs_in_every_state_are_kept(fixture, source, files, node):
         restore(files / source, node, *["--to=12"] * stops_early)
     start(node)
     with Client(node.client_address, timeout=WAIT_S) as client:
-        mail = client.queue("mail", ttl=600)
-        assert [job.value for job in client.queue("other").jobs()] == [b"late"] * (not stops_early)
-        assert [job.value for job in mail.failed().values()] == [b"failed"]
-        assert mail.retry_all() == 1
-        jobs = [mail.get(timeout=WAIT_S) for _ in range(2)]
-        values = {job.value for job in jobs}
-        for job in jobs:
-            job.finish()
-        with mail.get(timeout=WAIT_S) as job:
-            assert values | {job.value} == {b"claimed", b"waiting", b"failed"}
-        if fixture == STEPS:
-            [delayed] = mail.jobs()
-            assert (delayed.state, mail.put("again", unique="later")) == ("delayed", delayed.job_id)
-            assert mail.cancel(delayed.job_id)
-            reports = client.queue("reports")
-            for _ in range(2):
-                with reports.get(timeout=WAIT_S) as job:
-                    assert job.value in (b"tick", b"leap")
-            assert reports.schedules().keys() == {"often", "leap"}
-        assert len(mail) == 0
+        assert (b"late" in values_under(client, "other/")) != stops_early
+        assert values_under(client, "mail/") >= {b"claimed", b"waiting", b"failed"}
+        client.delete("mail/", prefix=True)
+        assert not values_under(client, "mail/")
+
+
+@pytest.mark.parametrize("nesting", range(3))
+def test_step_is_refused_in_any_branch(nesting):
+    store, request = new_store(), TxnRequest(success=[RequestOp.FromString(b"\xaa\x02\x00")])  # field 37, empty
+    for _ in range(nesting):
+        request = TxnRequest(failure=[RequestOp(request_txn=request)])
+    with pytest.raises(UnknownCommand, match="--to 1,"):
+        apply_batches(store, CommandBatch(entries=[entry(request)], version=11))
 
 
 @with_steps
@@ -70,11 +71,11 @@ def test_archiver_takes_a_base_after_steps_that_cannot_be_replayed(files, node):
     (files / "data").rename(node.directory)
     start(node)
     with Client(node.client_address, timeout=WAIT_S) as client:
-        client.queue("other").put("new")
+        client.put("other/new", "new")
     kv_admin("archive", node.client_address, files / "archive", "--once", "--base-hours=1000000")
     node.stop()
     node.wipe()
     restore(files / "archive", node)
     start(node)
     with Client(node.client_address, timeout=WAIT_S) as client:
-        assert [job.value for job in client.queue("other").jobs()] == [b"late", b"new"]
+        assert values_under(client, "other/") >= {b"late", b"new"}

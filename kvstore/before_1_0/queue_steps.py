@@ -1,0 +1,46 @@
+"""The steps of the job queue that builds up to cluster version 11 had as an operation of transactions.
+
+A queue consisted of ordinary keys, which stay as they are. A step that is still to be applied is refused: this release
+would reject it as an unknown operation, and so differ from the replicas that applied it. For the same reason, a node
+truncates a log that has steps instead of passing them to a peer, and an archiver takes a new base after them.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from google.protobuf.unknown_fields import UnknownFieldSet
+from kvproto.command_pb2 import CommandBatch
+from kvproto.etcd.rpc_pb2 import TxnRequest
+
+LAST_VERSION_WITH_STEPS: Final = 11
+_FIELD_NUMBER: Final = 37  # reserved in `RequestOp`
+
+
+def has_step(txn: TxnRequest) -> bool:
+    """Return whether any branch of a transaction has a step."""
+    return any(
+        any(field.field_number == _FIELD_NUMBER for field in UnknownFieldSet(operation))
+        or (operation.HasField("request_txn") and has_step(operation.request_txn))
+        for operation in (*txn.success, *txn.failure)
+    )
+
+
+def any_step_in(batches: Iterable[CommandBatch]) -> bool:
+    """Return whether any of the batches, which are in the order of their slots, has a step."""
+    for batch in batches:
+        if batch.version > LAST_VERSION_WITH_STEPS:  # so are all later ones, which need not be decoded
+            return False
+        if any(has_step(entry.txn) for entry in batch.entries):
+            return True
+    return False
+
+
+def refusal(slot: int, *, revision: int) -> str:
+    """Return the error message for a step in `slot`, which follows `revision`."""
+    return (
+        f"slot {slot}, after revision {revision}, holds a queue step, which only the build that wrote it can apply. "
+        "For a data directory, start the cluster with that build, stop the queue's clients, let every node catch up, "
+        "stop the nodes with SIGTERM, and upgrade again; if a majority already runs this release, run "
+        f"`kv-admin rebuild --log` on this directory instead. For an archive, restore with --to {revision}, or restore "
+        "with that build and take a backup"
+    )

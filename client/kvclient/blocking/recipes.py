@@ -249,9 +249,9 @@ class Group(Blocking[AsyncGroup[V]]):
 
     Example:
         ```python
-        workers = client.group("workers")
-        with workers.join("10.0.0.7:8080"):
-            addresses = workers.wait_for(3).values()
+        web = client.group("web")
+        with web.join("10.0.0.7:8080"):
+            addresses = web.wait_for(3).values()
         ```
     """
 

@@ -122,24 +122,24 @@ def test_put_with_ttl(cli, client):
 
 def test_lock_passes_token_and_exit_code_then_releases(cli, client, tmp_path):
     output = tmp_path / "output"
-    result = cli("lock", "job", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {output}; exit 7')
+    result = cli("lock", "door", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {output}; exit 7')
     assert (result.code, result.out, result.err) == (7, b"", "")
     key, token = output.read_text().split()
-    assert (key.startswith("job/"), int(token)) == (True, 2)  # the token is the lock key's create revision
-    assert client.get("job/", prefix=True).count == 0
+    assert (key.startswith("door/"), int(token)) == (True, 2)  # the token is the lock key's create revision
+    assert client.get("door/", prefix=True).count == 0
 
 
 def test_lock_wait_timeout_exits_with_1(cli, client):
-    with client.lock("job") as lock:
-        result = cli("lock", "job", "--wait", "0", "--", "false")
+    with client.lock("door") as lock:
+        result = cli("lock", "door", "--wait", "0", "--", "false")
         assert result.code == ExitCode.NEGATIVE_RESULT
-        assert error_line(result.err) == f"job: not acquired within 0.0 s; blocked by {lock.key.decode()}"
+        assert error_line(result.err) == f"door: not acquired within 0.0 s; blocked by {lock.key.decode()}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_releases_the_lock(start_cli, client, signal_number):
-    holder = start_cli("lock", "job")
+    holder = start_cli("lock", "door")
     key = holder.stdout.readline().rstrip("\n")
     assert client.get(key) is not None
     holder.send_signal(signal_number)
@@ -150,7 +150,7 @@ def test_signal_releases_the_lock(start_cli, client, signal_number):
 @pytest.mark.slow
 def test_lock_loss_terminates_the_command(start_cli, client):
     script = "import signal; print('started', flush=True); signal.pause()"
-    holder = start_cli("lock", "job", "--ttl", "10", "--", sys.executable, "-c", script)
+    holder = start_cli("lock", "door", "--ttl", "10", "--", sys.executable, "-c", script)
     assert holder.stdout.readline() == "started\n"
     (lease,) = client.list_leases()
     client.revoke_lease(lease)

@@ -32,7 +32,7 @@ CALLS = {
     "put": lambda client: client.put("a", "1"),
     "get": lambda client: client.get("a"),
     "put with ttl": lambda client: client.put("b", "1", ttl=60),
-    "lock": lambda client: enter_and_exit(client.lock("job")),
+    "lock": lambda client: enter_and_exit(client.lock("door")),
     "lease shorter than the outage": lambda client: enter_and_exit(client.lease(ttl=2)),
     "grant": lambda client: client.grant_lease(60),
     "watch": lambda client: enter_and_exit(client.watch("a")),
@@ -77,7 +77,7 @@ def test_no_call_gives_up_before_its_timeout():
 
 def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
     def work() -> None:
-        with client.lock("job", ttl=600):
+        with client.lock("door", ttl=600):
             cluster.kill(1)
             raise KeyboardInterrupt
 

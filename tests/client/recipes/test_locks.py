@@ -23,47 +23,47 @@ def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
     holders, tokens = [], []
 
     def work(number: int) -> None:
-        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("job") as lock:
+        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("door") as lock:
             holders.append(number)
             assert holders == [number], "two holders at once"
             assert lock.is_held
             tokens.append(lock.fencing_token)
             holders.remove(number)
 
-    with client.lock("job") as lock, ThreadPoolExecutor(4) as pool:
+    with client.lock("door") as lock, ThreadPoolExecutor(4) as pool:
         tokens.append(lock.fencing_token)
         workers = [pool.submit(work, number) for number in range(4)]
-        block_until(lambda: queue_length(client, "job") == 5)
+        block_until(lambda: queue_length(client, "door") == 5)
         assert len(tokens) == 1
         lock.release()
         for worker in workers:
             worker.result()
     assert tokens == sorted(set(tokens))
     assert len(tokens) == 5
-    assert queue_length(client, "job") == 0
+    assert queue_length(client, "door") == 0
     assert client.list_leases() == ()
 
 
 def test_acquire_and_release_without_a_with_block(client):
-    lock = client.lock("job")
+    lock = client.lock("door")
     lock.acquire()
     assert client.get(lock.key).create_revision == lock.fencing_token
-    assert lock.key == b"job/%x" % lock.lease_id
+    assert lock.key == b"door/%x" % lock.lease_id
     lock.release()
     assert client.get(lock.key) is None
 
 
 def test_waiter_leaves_the_queue_on_timeout(client):
-    with client.lock("job") as lock:
-        with pytest.raises(NotAcquired, match=rf"job: not acquired within 0.1 s; blocked by {lock.key.decode()}"):
-            client.lock("job", timeout=0.1).__enter__()
-        assert queue_length(client, "job") == 1
-    with client.lock("job", timeout=0.0):
+    with client.lock("door") as lock:
+        with pytest.raises(NotAcquired, match=rf"door: not acquired within 0.1 s; blocked by {lock.key.decode()}"):
+            client.lock("door", timeout=0.1).__enter__()
+        assert queue_length(client, "door") == 1
+    with client.lock("door", timeout=0.0):
         pass
 
 
 def test_locks_with_a_common_name_prefix_are_independent(client):
-    with client.lock("job"), client.lock("job2", timeout=0.0), client.lock("jo", timeout=0.0):
+    with client.lock("door"), client.lock("door2", timeout=0.0), client.lock("doo", timeout=0.0):
         pass
     with pytest.raises(ValueError, match="non-empty name"):
         client.lock("")
@@ -71,30 +71,30 @@ def test_locks_with_a_common_name_prefix_are_independent(client):
 
 def test_waiter_fails_if_its_key_is_deleted(client, endpoint):
     def wait() -> None:
-        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("job"):
+        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("door"):
             pytest.fail("acquired a lock without a key")
 
-    with client.lock("job"), ThreadPoolExecutor(1) as pool:
+    with client.lock("door"), ThreadPoolExecutor(1) as pool:
         future = pool.submit(wait)
-        block_until(lambda: queue_length(client, "job") == 2)
-        last = max(client.get("job/", prefix=True), key=lambda kv: kv.create_revision)
-        client.delete("job/", prefix=True)
-        with pytest.raises(LeaseLost, match=f"job: {last.key.decode()} was deleted"):
+        block_until(lambda: queue_length(client, "door") == 2)
+        last = max(client.get("door/", prefix=True), key=lambda kv: kv.create_revision)
+        client.delete("door/", prefix=True)
+        with pytest.raises(LeaseLost, match=f"door: {last.key.decode()} was deleted"):
             future.result()
 
 
 @pytest.mark.needs("etcdctl")
 def test_lock_interoperates_with_etcdctl(client, endpoint):
-    command = [str(ETCDCTL), f"--endpoints={endpoint}", "lock", "job", "echo", "etcdctl has it"]
-    with client.lock("job"):
+    command = [str(ETCDCTL), f"--endpoints={endpoint}", "lock", "door", "echo", "etcdctl has it"]
+    with client.lock("door"):
         other = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-        block_until(lambda: queue_length(client, "job") == 2)
+        block_until(lambda: queue_length(client, "door") == 2)
         with pytest.raises(NotAcquired):
-            client.lock("job", timeout=0.1).__enter__()
+            client.lock("door", timeout=0.1).__enter__()
         assert other.poll() is None
     out, _ = other.communicate(timeout=20)
     assert out == "etcdctl has it\n"
-    with client.lock("job", timeout=20.0):
+    with client.lock("door", timeout=20.0):
         pass
 
 
@@ -144,31 +144,31 @@ async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatc
 
     async with AsyncClient(endpoint) as client:
         monkeypatch.setattr(ConnectionManager, "run", withhold_response)
-        task = asyncio.create_task(getattr(client.lock("job", ttl=600), acquire_method)())
+        task = asyncio.create_task(getattr(client.lock("door", ttl=600), acquire_method)())
         await enqueued.wait()
         while not task.done():  # cancelling repeatedly also interrupts the lock's cleanup
             task.cancel()
             await asyncio.sleep(0)
         monkeypatch.undo()
 
-        async with client.lock("job", ttl=600, timeout=30) as successor:
+        async with client.lock("door", ttl=600, timeout=30) as successor:
             assert successor.is_held
 
 
 def test_acquire_and_release_behave_like_threading_lock(client):
-    held, other = client.lock("job"), client.lock("job")
+    held, other = client.lock("door"), client.lock("door")
     assert held.acquire(blocking=False) is True
     for lock in (held, other):
         assert lock.acquire(False) is False
         assert lock.acquire(timeout=0) is False
     assert held.acquire(timeout=0.01) is False
-    assert (held.locked(), held.is_held, other.locked(), queue_length(client, "job")) == (True, True, False, 1)
+    assert (held.locked(), held.is_held, other.locked(), queue_length(client, "door")) == (True, True, False, 1)
     for blocking, timeout in ((False, 1), (True, -2), (True, float("nan"))):
         with pytest.raises(ValueError, match="timeout"):
             other.acquire(blocking, timeout)
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(other.acquire, timeout=60)
-        block_until(lambda: queue_length(client, "job") == 2)
+        block_until(lambda: queue_length(client, "door") == 2)
         assert not other.is_held
         held.release()
         assert waiter.result() is True
@@ -177,13 +177,13 @@ def test_acquire_and_release_behave_like_threading_lock(client):
 
 
 def test_zero_timeout_takes_a_free_lock_like_a_non_blocking_call(client):
-    lock = client.lock("job")
+    lock = client.lock("door")
     assert lock.acquire(timeout=0) is True
     assert lock.is_held
 
 
 def test_threads_share_one_lock_object(client):
-    lock = client.lock("job")
+    lock = client.lock("door")
 
     def increment(_) -> int:
         with lock:

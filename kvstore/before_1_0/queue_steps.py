@@ -18,11 +18,13 @@ _FIELD_NUMBER: Final = 37  # reserved in `RequestOp`
 
 def has_step(txn: TxnRequest) -> bool:
     """Return whether any branch of a transaction has a step."""
-    return any(
-        any(field.field_number == _FIELD_NUMBER for field in UnknownFieldSet(operation))
-        or (operation.HasField("request_txn") and has_step(operation.request_txn))
-        for operation in (*txn.success, *txn.failure)
-    )
+    for operation in (*txn.success, *txn.failure):
+        unknown = UnknownFieldSet(operation)
+        if any(unknown[index].field_number == _FIELD_NUMBER for index in range(len(unknown))):
+            return True
+        if operation.HasField("request_txn") and has_step(operation.request_txn):
+            return True
+    return False
 
 
 def any_step_in(batches: Iterable[CommandBatch]) -> bool:

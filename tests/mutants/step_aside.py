@@ -58,7 +58,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "logs the values of puts during NOSPACE",
-        Edit(Quota.limit, "_reject_without_logging_values(batch, store.key_index)", "pass"),
+        Edit(Quota.limit, "_reject_without_logging_values(batch)", "pass"),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",
     ),
     Mutant(
@@ -69,7 +69,6 @@ MUTANTS: Final = (
     Mutant(
         "stores a put whose value was removed during NOSPACE",
         Edit(quota._reject_without_logging_values, "batch.quota_room.SetInParent()", "pass"),
-        Edit(quota.Quota.limit, "batch.quota_room.is_overdrawn = self._is_overdrawn(index_quota)", "pass"),
         test="tests/replica/test_quota.py::test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first",
     ),
     # Leader priority

@@ -31,9 +31,8 @@ HISTORY = [  # revision, key, value and author
 #   early-3.13          Python 3.13 and sqlite-utils 4
 # The exception is early-version-11, from the last build before cluster version 12.
 FIXTURES = sorted(Path(__file__).parent.glob("*.tar.xz"))
-WITH_QUEUE_STEPS = [
-    path for path in FIXTURES if path.name.startswith(("early-3.", "early-version-11"))
-]  # in their archives
+# The archives of these cannot be replayed to their ends; see `kvstore.before_1_0.queue_steps`.
+WITH_QUEUE_STEPS = [path for path in FIXTURES if path.name.startswith(("early-3.", "early-version-11"))]
 WITHOUT_ODD_NAME = "1.0.tar.xz"
 
 

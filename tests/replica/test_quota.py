@@ -53,10 +53,10 @@ def test_deleting_everything_at_the_quota_stays_below_twice_the_quota(key_bytes:
     """Empty values are the worst case, because a deletion's row repeats only the key."""
     cluster = Cluster(quota_bytes=QUOTA_BYTES)
     leader, _, _ = cluster.elect()
-    count = max(1, 2000 // key_bytes)
+    count = 1 + 800 // key_bytes
     while not leader.store.alarms.active:
-        keys = [b"%0*d" % (key_bytes, leader.store.revision + number) for number in range(count)]
-        cluster.write(leader, Entry(put_batch=PutBatch(keys=keys, values=[b""] * count)))
+        keys = [b"%0*d" % (key_bytes, leader.store.key_change_count + number) for number in range(count)]
+        cluster.write(leader, Entry(txn=TxnRequest(success=[{"request_put": {"key": key}} for key in keys])))
     full_bytes = leader.store.size_in_use_bytes()
     assert cluster.write(leader, Entry(delete_range=DeleteRangeRequest(key=b"\0", range_end=b"\0"))).deleted
     assert full_bytes < leader.store.size_in_use_bytes() < 2 * QUOTA_BYTES

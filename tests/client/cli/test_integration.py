@@ -204,10 +204,10 @@ def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, clie
     app.put("data", "1")
     app.put("session", "1", ttl=600)
     app.incr("rate", ttl=600)
-    with app.lock("job"), app.group("web").join(member_id="a"), app.election("chief").campaign("me"):
+    with app.lock("door"), app.group("web").join(member_id="a"), app.election("chief").campaign("me"):
         exported = cli("export", "app/")
     assert exported.code == 0
-    for text in "5 temporary keys", "app/session", "app/rate", "app/job/", "app/web/a", "app/chief/":
+    for text in "5 temporary keys", "app/session", "app/rate", "app/door/", "app/web/a", "app/chief/":
         assert text in error_line(exported.err)
     app.delete("", prefix=True)
     assert cli.ok("import", stdin=exported.out) == b"1\n"

@@ -119,7 +119,7 @@ async def test_client_of_a_balancer_leaves_a_node_that_is_cut_off(virtual_cluste
     ):
         await client.put("a", "1")
         if activity in ("lock", "watch"):
-            running = await stack.enter_async_context(client.lock("job") if activity == "lock" else client.watch("a"))
+            running = await stack.enter_async_context(client.lock("door") if activity == "lock" else client.watch("a"))
         balancer.target = virtual_cluster.endpoint(healthy)
         with virtual_cluster.isolated(cut_off):
             if activity == "lock":

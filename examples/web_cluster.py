@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument("--peers", default="1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400")
     parser.add_argument("--port", type=int, help="default: 8000 + ID")
     args = parser.parse_args()
-    with kvstore.open(f"kv-data/shop-{args.id}", id=args.id, peers=args.peers, auto_join=True, values=TEXT) as kv:
+    with kvstore.open(f"kv-data/shop-{args.id}", id=args.id, peers=args.peers, values=TEXT) as kv:
         port = 8000 + args.id if args.port is None else args.port
         with make_server("127.0.0.1", port, Shop(kv), ThreadingServer) as server, suppress(KeyboardInterrupt):
             print(f"serving on http://127.0.0.1:{server.server_port}", flush=True)

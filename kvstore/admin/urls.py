@@ -28,6 +28,7 @@ from kvstore.acceptor_log.directory import sync_directory
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.s3 import Bucket
 from kvstore.system import platform
+from kvstore.system.safe_paths import resolve_directory
 
 T = TypeVar("T")
 
@@ -70,12 +71,21 @@ class Location:
     Args:
         warn: Is told every few seconds while requests are being repeated.
         progress: Is told about listings, and about transfers of large files.
+        is_private: Create a local directory, and refuse one that another user has planted or can change, however the
+            URL spells it. That is checked again at each access, since the directory may have been deleted meanwhile.
 
     Attributes:
         url: The URL for messages, without its secrets.
     """
 
-    def __init__(self, url: str, warn: Warn = lambda _text: None, progress: Progress = lambda *_: None) -> None:
+    def __init__(
+        self,
+        url: str,
+        warn: Warn = lambda _text: None,
+        progress: Progress = lambda *_: None,
+        *,
+        is_private: bool = False,
+    ) -> None:
         self._url = url.rstrip("/") or "/"
         self.url = hide_secrets(self._url)
         self._warn = warn
@@ -87,6 +97,14 @@ class Location:
         except Exception as error:  # some libraries connect here
             remedy = "; for S3, install paxos-kvstore[s3]" if isinstance(error, ImportError) else ""
             raise AdminError(f"cannot use {self.url}: {self._explain(error)}{remedy}") from None
+        self._is_private_directory = is_private and isinstance(self._files, LocalFileSystem)
+        if is_private and _wraps_local_files(self._files):
+            raise AdminError(f"cannot use {self.url}: give a local directory by its path, not through another protocol")
+        self._check_directory()
+
+    def _check_directory(self) -> None:
+        if self._is_private_directory:
+            resolve_directory(Path(self._root), created=[])
 
     def versions(self, after: str = "") -> dict[str, Version]:
         """List the files whose names sort after `after`. A missing directory has none."""
@@ -220,6 +238,7 @@ class Location:
     @contextmanager
     def _errors(self, name: str, *, copy: Path | None = None) -> Iterator[None]:
         try:
+            self._check_directory()
             yield
         except Exception as error:  # each storage library has exception types of its own
             if copy is not None and getattr(error, "errno", None) == errno.ENOSPC:
@@ -247,6 +266,11 @@ class _Callback(fsspec.Callback):  # type: ignore[misc]
 
     def call(self, *_arguments: object, **_keywords: object) -> None:
         self._progress(self.value, self.size)
+
+
+def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
+    inner = getattr(files, "fs", None) or getattr(files, "sync_fs", None)
+    return isinstance(inner, LocalFileSystem) or (inner is not None and _wraps_local_files(inner))
 
 
 def hide_secrets(url: str) -> str:

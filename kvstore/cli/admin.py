@@ -254,6 +254,8 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
         raise click.UsageError(
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
+    if keep:
+        resolve_directory(Path(path))  # another user who had made it could delete or replace the backups
     target = str(prepare_backup_path(Path(path))) if keep else path
     with (
         _activities() as progress,
@@ -306,8 +308,6 @@ def archive(
     click.get_current_context().with_resource(stderr_in_background())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
-    if is_local(url):
-        resolve_directory(Path(url).expanduser())  # another user who had made it could delete the archive
     with (
         credentials.connect(Client, endpoints) as client,
         contextlib.suppress(*() if once else (KeyboardInterrupt,)),  # the normal way to stop a service
@@ -315,7 +315,8 @@ def archive(
     ):
         archiver = Archiver(
             client,
-            Location(url, logging.getLogger("kvstore.admin").warning, progress),
+            # Another user who had made its directory could delete or replace the archive.
+            Location(url, logging.getLogger("kvstore.admin").warning, progress, is_private=True),
             base_interval_s=base_hours * 3600,
             keep_s=keep_hours * 3600,
             drill_interval_s=drill_hours * 3600,

@@ -104,9 +104,9 @@ def build_config(
     advertised, *others = _parse_urls(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
     if others:
         raise ConfigError(f"--initial-advertise-peer-urls has {1 + len(others)} URLs; only one is supported")
-    members = _parse_members(initial_cluster or f"{name}=http://{advertised}")
+    members = _parse_members(f"{name}=http://{advertised}" if initial_cluster is None else initial_cluster)
     if name not in members:
-        raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members)}")
+        raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members) or 'nobody'}")
     if initial_advertise_peer_urls and members[name].port != advertised.port:  # a host may have several names
         raise ConfigError(
             f"--initial-cluster has {members[name]} for {name}, --initial-advertise-peer-urls has {advertised}"
@@ -126,6 +126,11 @@ def build_config(
     if node_id is None and not is_new and not addresses:
         raise ConfigError(
             f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
+        )
+    if node_id is None and initial_cluster is None and f"http://{advertised}" != _PEER_URL:
+        raise ConfigError(  # etcd would found a cluster on each such member
+            f"{directory} has no data, and a member with --initial-advertise-peer-urls may be one of several; pass "
+            "--initial-cluster with the NAME=URL of all members, even if there is only one"
         )
     if node_id is None:
         connector = Connector(None if peer_tls is None else TlsCredentials(peer_tls))
@@ -224,7 +229,11 @@ _list_option = partial(click.option, cls=ListOption)
 @_list_option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
 @_list_option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
 @_list_option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
-@_list_option("--initial-cluster", metavar="NAME=URL,…", help="Peer URLs of all members.  [default: this member only]")
+@_list_option(
+    "--initial-cluster",
+    metavar="NAME=URL,…",
+    help="Peer URLs of all members.  [default: this member only, if it has the default peer URL]",
+)
 @click.option("--initial-cluster-token", default="etcd-cluster", help="Token that all members must share.")
 @click.option(
     "--initial-cluster-state",
@@ -283,7 +292,8 @@ def command(context: click.Context, /, **settings: Any) -> None:
         run_node(serve(config))
     except ReplacementNeeded as error:  # the cluster knows this node id, but with another data directory
         raise ClusterMismatch(
-            f"member {settings['name']} has already been bootstrapped with another data directory. To replace it, run "
+            f"member {settings['name']} has already been bootstrapped with another data directory. Check the working "
+            "directory and --data-dir. If its data is lost, run "
             "'etcdctl member remove' and 'etcdctl member add', then start it with an empty directory and "
             "--initial-cluster-state existing"
         ) from error
@@ -352,8 +362,13 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
         if name != "config_file" and context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
     known = {flag for parameter in command.params for flag in parameter.opts}
-    arguments = []
-    for flag, value in read_config_file(path).items():
+    arguments, settings = [], read_config_file(path)
+    if "initial-cluster" in ignored and "initial-cluster" not in settings:
+        raise ConfigError(
+            f"--config-file {path} replaces all flags and variables, so this member would ignore --initial-cluster "
+            "and run alone; move initial-cluster into the file"
+        )
+    for flag, value in settings.items():
         if f"--{flag}" in known:
             arguments.append(f"--{flag}={value}")
         else:

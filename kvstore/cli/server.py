@@ -27,7 +27,7 @@ Examples:
   # Add node 4 to that cluster while it runs
   kv-server --id 4 --listen-peer 127.0.0.1:2410 --join 127.0.0.1:2379
   # Replace node 3, which has lost its data directory
-  kv-server --id 3 --listen-peer 127.0.0.1:2400 --join 127.0.0.1:2379 --replace
+  kv-server --id 3 --listen-peer 127.0.0.1:2400 --join 127.0.0.1:2379 --replace --data-dir "$PWD/kv-data/3"
   # Node 1 of three machines, with certificates from `kv-admin certs init`
   kv-server --id 1 --peers 1=db1:2380,2=db2:2380,3=db3:2380 --certs-dir certs
   # Settings from a file, with lines such as: heartbeat-ms = 50
@@ -141,7 +141,8 @@ def _run(config: ServerConfig) -> None:
         # Suggest --replace, unless the flags already allow this node to replace the member with its id.
         if config.replace or config.auto_join:
             raise
-        remedy = Remedy(f"If node {config.node_id} has lost its data", {"replace": True})
+        pinned = {} if config.data_dir.is_absolute() else {"data_dir": str(config.data_dir.absolute())}
+        remedy = Remedy(f"If node {config.node_id} has lost its data", {**pinned, "replace": True})
         problem = (
             f"{error.problem}. Wrong folder or --data-dir? This node looked in {config.data_dir.absolute()}. If its "
             "data is elsewhere, start it from the folder that it ran in before, or pass that directory as --data-dir, "

@@ -38,7 +38,7 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
     The call returns once the node serves, or has to wait for other nodes of its cluster.
 
     Args:
-        path: A data directory, as for `kv-server --data-dir`.
+        path: A data directory, as for `kv-server --data-dir`. With `auto_join` or `replace`, it must be absolute.
         values: The format of values, as for `Client`.
         **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. The
             directory keeps them for later calls, and None restores a default. A node that runs with other settings or
@@ -46,7 +46,8 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
 
     Raises:
         OpenError: If the directory belongs to another user, is locked by `kv-server`, holds other files or cannot be
-            written, if a setting is invalid or conflicts with the directory, or if the program is frozen.
+            written, if the path looks like an address, if a setting is invalid or conflicts with the directory, or if
+            the program is frozen.
     """
     return cast("Client[Any]", _open(path, settings | {"values": values}, is_async=False))
 

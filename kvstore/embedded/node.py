@@ -29,7 +29,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvstore.embedded.settings import OWN_SETTINGS, OpenError, Settings, convert, from_toml, merge, resolve, to_toml
+from kvstore.embedded.settings import (
+    OWN_SETTINGS,
+    OpenError,
+    Settings,
+    check_path,
+    convert,
+    from_toml,
+    merge,
+    resolve,
+    to_toml,
+)
 from kvstore.system import processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.owners import (
@@ -78,6 +88,7 @@ class EmbeddedNode:
                 "a frozen program has no Python interpreter to run the node with; run kv-server beside it, "
                 "and connect with kvclient.Client"
             )
+        check_path(path, settings)
         self._directory = resolve(path, partial(resolve_directory, exclusive=True))
         self._given = convert(settings)
         self._settings: Settings = {}  # the kept settings with the given ones, as of this user's last turn
@@ -160,7 +171,14 @@ class EmbeddedNode:
 
     def open_row_table(self) -> RowTableReader | None:
         """Return the table that the node publishes for local reads, if any."""
-        return None if self._identity is None else open_table(self._pid, table_name(self._identity))
+        if self._identity is None:
+            return None
+        pid = self._pid
+
+        def is_node() -> bool:  # the node may have ended, and any process can have its id by now
+            return self._is_listening() and self._pid == pid and self.is_in_place()
+
+        return open_table(pid, table_name(self._identity), confirm=is_node)
 
     def is_in_place(self) -> bool:
         """Return whether the path still leads to the store that this user holds, and not to one that replaced it."""

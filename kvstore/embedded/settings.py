@@ -45,6 +45,21 @@ def from_toml(text: str) -> Settings:
         raise OpenError(f"the store's settings are not TOML: {error}; correct or delete its settings.toml") from error
 
 
+def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
+    """Refuse the path of a store if it is probably not meant as one, or could lead to the wrong directory."""
+    text = os.fspath(path)
+    if not text or ":" in text.partition("/")[0]:
+        raise OpenError(
+            f"cannot open {text!r}: expected the path of a directory. To reach a running store by its address, use "
+            "kvclient.Client. For a directory with a colon in its name, pass an absolute path"
+        )
+    if (settings.get("auto_join") or settings.get("replace")) and not os.path.isabs(os.path.expanduser(text)):
+        raise OpenError(
+            f"cannot open {text}: auto_join and replace need an absolute path. Otherwise a copy that is started from "
+            "another folder would find no data and replace itself, which retires its real directory for good"
+        )
+
+
 def resolve(path: str | os.PathLike[str], resolve_links: Callable[[Path], Path] = Path.absolute) -> Path:
     """Return an absolute path without `~`. By default links stay, so that whoever opens the path can check them."""
     try:

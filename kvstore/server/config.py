@@ -104,7 +104,8 @@ class ServerConfig:
     peers: dict[NodeId, Address] = setting(  # only this node, if the flag is omitted
         None,
         "Addresses at which the initial members of a new cluster reach each other. Give all of them the same list. "
-        "Without ids, it is numbered from 1. It may omit this node if --listen-peer gives its address. Later starts "
+        "Without ids, it is numbered from 1; a single node needs its id. "
+        "It may omit this node if --listen-peer gives its address. Later starts "
         "need it, or --listen-peer, only for this node's ports; they use the stored addresses of the others.  "
         "[default: 1=127.0.0.1:2380, unless the node has a peer address]",
         metavar="[ID=]HOST:PORT,…",
@@ -119,13 +120,14 @@ class ServerConfig:
     replace: bool = setting(
         False,
         "With an empty data directory, take the place of the failed member with this --id. Its old directory can "
-        "never be used again.",
+        "never be used again. Needs an absolute --data-dir.",
     )
     auto_join: bool = setting(
         False,
         "For orchestrators. If no node in --peers has data, they form a new cluster. Otherwise a node without data "
         "joins the existing cluster, or replaces the failed member with its --id. Keep --peers complete: an outdated "
-        "list can create a second cluster. A removed node idles instead of exiting, and joins again at its next start.",
+        "list can create a second cluster. A removed node idles instead of exiting, and joins again at its next start. "
+        "Needs an absolute --data-dir.",
     )
     listen_client: Address = setting(
         None,
@@ -317,7 +319,7 @@ class ServerConfig:
 
     # Derived from the settings, or set by `kvstore-etcd`
     may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
-    needs_data: bool  # it has a peer address but no --peers or --join, so it must not start empty (One cluster)
+    needs_data: bool  # it may have peers that --peers does not list, so it must not start empty (One cluster)
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
     plaintext_addresses: frozenset[Address]  # client and metrics addresses exempt from `client_tls`
@@ -397,6 +399,14 @@ def _check_conflicts(given: SimpleNamespace) -> None:
         raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
     if given.auto_join and (not has_peers or has_join or given.replace):
         raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
+    if (given.auto_join or given.replace) and not os.path.isabs(given.data_dir or ""):
+        raise ConfigError(  # without a remedy, because the working directory may already be the wrong one
+            f"{'--auto-join' if given.auto_join else '--replace'} needs --data-dir with an absolute path. Otherwise a "
+            "node that is started from another folder would find no data and replace itself, which retires its real "
+            "directory for good"
+        )
+    if re.match(r"\w+:/", str(given.data_dir)):
+        raise ConfigError("--data-dir is a URL; expected a directory on a local file system")
     if given.heartbeat_ms < 1 or given.election_timeout_ms < 3 * given.heartbeat_ms:
         raise ConfigError(
             f"--election-timeout-ms ({given.election_timeout_ms}) must be at least three times "
@@ -412,9 +422,10 @@ def _resolve_addresses(given: SimpleNamespace) -> None:
     given.data_dir = Path(given.data_dir or f"kv-data/{given.node_id}")
     has_peers = given.peers is not None
     given.may_bootstrap = given.join is None and not given.replace and (has_peers or given.node_id == 1)
-    given.needs_data = given.may_bootstrap and not has_peers and not is_alone
 
     _resolve_peer_addresses(given, given_id)
+    has_all_peers = has_peers and given.peer_addresses.keys() <= given.peers.keys()
+    given.needs_data = given.may_bootstrap and not has_all_peers and not is_alone
     clients = _resolve_client_listeners(given, has_id=given_id is not None, is_alone=is_alone)
     given.listen_client, given.extra_listen_client = clients[0], tuple(clients[1:])
     if is_alone and (given.embedded_socket or all(client.is_unix for client in clients)):

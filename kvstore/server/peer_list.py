@@ -2,20 +2,23 @@
 
 `--peers` may leave out the ids, and may leave out this node. No reading of it can form a wrong cluster of several
 nodes, because a bootstrap needs every listed node to hold the same list, and no two nodes have the same *other* nodes.
-Only a list of one address needs nobody's agreement, so that is never taken for the whole cluster on a guess.
+Only a list of one node needs nobody's agreement. So it must be written with that node's id, and is never inferred or
+proposed in a remedy: if each operator of a cluster followed that, each node would found its own.
 """
 
+import ipaddress
 import itertools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
-from kvstore.server.addresses import DEFAULT_PEER, Address, pairs_on_one_host
+from kvstore.server.addresses import DEFAULT_PEER, Address, pairs_on_one_host, resolve_promptly
 from kvstore.server.settings import ConfigError, Remedy
 
 _STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # of nodes 1, 2 and so on, as in `kv-cluster`
 _UNPRIVILEGED_PORTS: Final = range(1024, 65536)
+_LIST_ADVICE: Final = "give every node the same list, with the ID=HOST:PORT of all nodes, even if there is only one"
 _MISSPELLED_ENTRY: Final = re.compile(
     r"(?:(?P<name>[\w-]*)[=@]|(?P<number>\d+):(?=.+:))?(?:\w+://)?"
     r"(?P<host>\[.*\]|[^:=/]*[^\d:=/][^:=/]*)?:?(?P<port>\d+)?/?"
@@ -103,18 +106,23 @@ def _split(text: str) -> list[str]:
 
 def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Address | None) -> dict[NodeId, Address]:
     """Decide whether a list without ids, which `listed` numbers from 1, has all nodes or only the others."""
+    if len(listed) == 1 and (remedy := _remedy_for_shared_name(listed[NodeId(1)], node_id, own)):
+        raise ConfigError(f"--peers has one name with several addresses, {listed[NodeId(1)]}, but no ids", remedy)
     if own is None:
         # Clusters have an odd size, so an even number of addresses is more likely the others. So is a single one.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
             return listed
         remedies = [_remedy_with_this_node(_number_others(listed.values(), node_id), node_id)]
-        if node_id in listed:
+        if node_id in listed and len(listed) > 1:
             remedies.append(Remedy("If it lists all nodes", {"peers": format_peers(listed)}))
-        raise ConfigError(f"--peers has no ids, and does not show which address is that of node {node_id}", *remedies)
-    if listed.get(node_id) == own:
+        problem = f"--peers has no ids, and does not show which address is that of node {node_id}"
+        raise ConfigError(problem if len(listed) > 1 else f"{problem}; {_LIST_ADVICE}", *remedies)
+    if listed.get(node_id) == own and len(listed) > 1:
         return listed
     aliases = pairs_on_one_host((address, own) for address in listed.values() if address.port == own.port)
     others = [address for address in listed.values() if (address, own) not in aliases]
+    if not others:
+        raise ConfigError(f"--peers has no ids, and no address but this node's own, {own}; {_LIST_ADVICE}")
     if len(others) == len(listed):
         return _add_this_node(_number_others(others, node_id), node_id, own)
     if node_id in listed and listed[node_id] not in others:
@@ -125,6 +133,23 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
         f"--peers has no ids, so the address of node {node_id}, {own}, must be at position {node_id}",
         Remedy("If the other nodes are in the order of their ids", {"peers": corrected}),
     )
+
+
+def _remedy_for_shared_name(entry: Address, node_id: NodeId, own: Address | None) -> Remedy | None:
+    """Propose a node for each address of a name, numbered so that all nodes arrive at the same list."""
+    found = [ipaddress.ip_address(ip) for ip in resolve_promptly([entry])[entry.host]]
+    # A host such as localhost has an address of each version.
+    hosts = [str(ip) for ip in sorted(ip for ip in found if ip.version == 4)]
+    hosts = hosts or [f"[{ip}]" for ip in sorted(ip for ip in found if ip.version == 6)]
+    if len(hosts) < 2:
+        return None
+    peers = {NodeId(number): Address(host, entry.port) for number, host in enumerate(hosts, 1)}
+    if own is not None:
+        aliases = pairs_on_one_host((address, own) for address in peers.values() if address.port == own.port)
+        if not aliases:
+            return None
+        node_id = next(number for number, address in peers.items() if (address, own) in aliases)
+    return Remedy("If the cluster has one node at each of them", {"id": node_id, "peers": format_peers(peers)})
 
 
 def _number_others(addresses: Iterable[Address], node_id: NodeId) -> dict[NodeId, Address]:

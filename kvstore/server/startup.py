@@ -103,8 +103,8 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
     """Return the error for a node that `needs_data` and has none."""
     return ClusterMismatch(
         f"{config.data_dir} holds no data, and a node with a peer address may have belonged to a cluster. If it has "
-        "lost its data, add --replace and --join with a client endpoint of that cluster. To create a new cluster, add "
-        f"--id 1 --peers 1={config.peers[config.node_id]}"
+        "lost its data, add --replace and --join with a client endpoint of that cluster. To create a new cluster, give "
+        "each node its own --id, and the same --peers with the ID=HOST:PORT of all nodes, even if there is only one"
     )
 
 
@@ -156,8 +156,9 @@ class Startup:
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
             reason += _describe_access_errors(self._connector.connection_errors) + advice
-            can_join = is_kv_server and bootstrap.has_found_smaller_cluster
-            self._report(reason, level, Remedy("To join that cluster", {"auto_join": True}) if can_join else None)
+            # Not --auto-join, with which a member that was started on the wrong directory would replace itself.
+            member = bootstrap.smaller_cluster_address if is_kv_server else None
+            self._report(reason, level, Remedy("To join that cluster", {"join": member}) if member else None)
 
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=report)
         if isinstance(outcome, BootstrapFailure):
@@ -260,13 +261,15 @@ class Startup:
             logger.warning("ignoring --peers", extra={"reason": f"{reason} --join"})
             return
         grow: dict[str, str | int] = {"auto_join": True}
+        if not config.data_dir.is_absolute():
+            grow["data_dir"] = str(config.data_dir.absolute())
         if configuration.addresses[self._log.acceptor_id] != str(config.advertise_peer):
             grow["advertise_peer"] = str(config.advertise_peer)
         names = (f"{config.data_dir}.old{number or ''}" for number in itertools.count())
         set_aside = ("mv", str(config.data_dir), next(name for name in names if not os.path.lexists(name)))
         raise ClusterMismatch(
             f"{problem}, so its writes would not be replicated",
-            Remedy("To keep its data and grow (the other nodes then need --auto-join too)", grow),
+            Remedy("To keep its data and grow (the other nodes must then join it)", grow),
             Remedy("To start afresh without its data", {}, first=set_aside),
         )
 

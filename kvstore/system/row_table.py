@@ -17,6 +17,7 @@ import os
 import secrets
 import struct
 import weakref
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Final
 
@@ -179,8 +180,13 @@ def _close_if_own(resources: ExitStack, fd: int, offset: int) -> None:
     _abandoned.append(resources)
 
 
-def open_table(pid: int, name: str) -> RowTableReader | None:
-    """Return the table that a process has published, or None if it has none or `/proc` does not show it."""
+def open_table(pid: int, name: str, *, confirm: Callable[[], bool] = lambda: True) -> RowTableReader | None:
+    """Return the table that a process of this user has published, or None if it has none or `/proc` does not show it.
+
+    Args:
+        confirm: Returns whether `pid` is still the node. It is called only once a table has been found, and before
+            that is opened. Anyone can name a memfd as a table.
+    """
     if not _HAS_ATOMIC_WORDS:
         return None
     descriptors = f"/proc/{pid}/fd"
@@ -188,7 +194,7 @@ def open_table(pid: int, name: str) -> RowTableReader | None:
         for number in os.listdir(descriptors):
             with suppress(FileNotFoundError):  # closed meanwhile
                 if _is_table(f"{descriptors}/{number}", name):
-                    return _open_if_table(f"{descriptors}/{number}", name)
+                    return _open_if_table(f"{descriptors}/{number}", name) if confirm() else None
     return None
 
 
@@ -198,7 +204,8 @@ def _open_if_table(link: str, name: str) -> RowTableReader | None:
     handle = os.open(link, os.O_PATH)
     try:
         own_link = f"/proc/self/fd/{handle}"
-        return RowTableReader(os.open(own_link, os.O_RDONLY)) if _is_table(own_link, name) else None
+        is_own_table = _is_table(own_link, name) and os.fstat(handle).st_uid == os.geteuid()
+        return RowTableReader(os.open(own_link, os.O_RDONLY)) if is_own_table else None
     finally:
         os.close(handle)
 

@@ -50,6 +50,8 @@ def test_typical_cluster_member_flags(config_or_exit_status, monkeypatch, tmp_pa
         (["--listen-client-urls", "https://h:1"], ["--listen-client-urls", "https://h:1", "TLS"]),
         (["--listen-peer-urls", "http://h:1,https://h:2"], ["--listen-peer-urls", "same scheme"]),
         (["--initial-advertise-peer-urls", "http://h:1,http://i:1"], ["2 URLs"]),
+        (["--initial-advertise-peer-urls", "http://h:1"], ["no data", "--initial-cluster"]),
+        (["--initial-cluster", ""], ["lists nobody"]),
         (["--initial-cluster-state", "existing"], ["existing", "default.etcd"]),
         (["--client-cert-auth", "--name", "a"], ["--client-cert-auth"]),
         (["--trusted-ca-file=ca.pem"], ["--trusted-ca-file needs --cert-file and --key-file"]),
@@ -74,7 +76,7 @@ def test_version_output_matches_etcd(config_or_exit_status, capsys):
 def test_both_wildcards_share_one_socket_and_are_not_advertised(config_or_exit_status):
     urls = "http://0.0.0.0:2379,http://[::]:2379"
     flags = (f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}")
-    config = config_or_exit_status(main, *flags, "--initial-advertise-peer-urls=http://db1:2380")
+    config = config_or_exit_status(main, *flags, "--initial-cluster=default=http://db1:2380")
     assert (config.extra_listen_client, config.advertise_client) == ((), "http://db1:2379")
 
 

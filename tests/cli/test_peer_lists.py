@@ -78,7 +78,7 @@ def follow(config_or_exit_status, capsys, monkeypatch) -> Callable[..., list[Ser
             return [configs.pop()]
         error = capsys.readouterr().err
         commands = re.findall(r"run: kv-server (.*)", error)
-        assert commands, f"{shlex.join(arguments)}: {error}"
+        assert commands or "even if there is only one" in error, f"{shlex.join(arguments)}: {error}"
         # A user passes over the command that asks for this node's address if the list has it already.
         commands = [each.replace("HOST:PORT", own) for each in commands if not ("HOST:PORT" in each and own in each)]
         return [config for command in commands for config in run(shlex.split(command), own=own)]
@@ -95,6 +95,9 @@ def test_every_spelling_leads_to_the_right_cluster(follow, layout: str, size: in
         for name, arguments in spellings(members, node).items():
             configs = follow(arguments, own=own)
             right = [config for config in configs if (config.node_id, members_of(config)) == (node, members)]
+            if size == 1 and not (name.startswith(("numbered", "from 0")) or "{id}" in name):
+                assert not right, f"{name}: only its id says that a node is meant to run alone"
+                continue
             if layout == "irregular" and size < 5 and "others" in name and not right:
                 continue  # any two ports look like a pattern; the remedy states its guess as a condition
             assert right, f"{name}: {shlex.join(arguments)} leads to {list(map(members_of, configs))}"

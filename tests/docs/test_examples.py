@@ -61,7 +61,7 @@ class Shell:
         if export := re.fullmatch(r"export (\w+)=(.*)", command):
             self._env[export[1]] = export[2]
         elif command.startswith("kv-server"):
-            self._start(command)
+            self._start(command.replace('"$PWD', str(self._directory)).replace('"', ""))
         elif command == "kv-cluster up":
             self._start(f"{command} --base-port {self._base_port}")
             # The command prints the value for KV_ENDPOINTS once the cluster is ready.

@@ -270,6 +270,28 @@ def test_refusal_changes_nothing(tmp_path, path, settings, message):
     assert contents(tmp_path) == {tmp_path / "notes.txt": b"mine"}
 
 
+@pytest.mark.parametrize("kind", [str, Path])
+@pytest.mark.parametrize(
+    "address",
+    ["http://127.0.0.1:2379", "unix:///run/kv.sock", "localhost:2379", "db1:2379,db2:2379", "[::1]:2379", ":memory:"],
+)
+def test_address_is_not_taken_for_a_directory(tmp_path, monkeypatch, address, kind):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(kvstore.OpenError, match=r"kvclient\.Client"):
+        kvstore.open(kind(address))
+    assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("path", "settings"), [("", {}), ("data", {"id": 1, "peers": "1=127.0.0.1:2,2=127.0.0.1:4", "auto_join": True})]
+)
+def test_working_directory_is_not_guessed(tmp_path, monkeypatch, path, settings):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(kvstore.OpenError, match="absolute path"):
+        kvstore.open(path, **settings)
+    assert not os.listdir(tmp_path)
+
+
 def test_database_of_another_program_is_refused(tmp_path):
     with closing(sqlite3.connect(tmp_path / "state.db")) as database:
         database.execute("CREATE TABLE orders (id)")

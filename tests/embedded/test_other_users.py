@@ -5,13 +5,18 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
+from kvclient.cli.credentials import CredentialOptions
 
 import kvstore
+from kvstore.admin.urls import Location, StorageRefused
+from kvstore.cli import admin
 from kvstore.embedded import node as embedded_node
+from kvstore.system.row_table import open_table, table_name
 from kvstore.system.safe_paths import UnsafePath, open_unplanted, resolve_directory
 from tests.e2e.clusters import script_path
 from tests.embedded.test_open import contents, kill_node, nodes_of
@@ -72,9 +77,10 @@ def test_planted_path_is_refused(public, plant):
         ("kv-admin", "restore", __file__, "--data-dir"),
         ("kv-admin", "certs", "init", "1=localhost", "--certs-dir"),
         ("kv-admin", "archive", "--once", "127.0.0.1:1"),
+        ("kv-admin", "backup", "--keep=1", "127.0.0.1:1"),
         ("kv-cluster", "up", "--data-dir"),
     ],
-    ids=["server", "restore", "certs", "archive", "cluster"],
+    ids=["server", "restore", "certs", "archive", "backup", "cluster"],
 )
 def test_commands_refuse_a_planted_link(public, command):
     as_stranger("ln -s open store", public)
@@ -84,6 +90,81 @@ def test_commands_refuse_a_planted_link(public, command):
     assert f"belongs to user {STRANGER}" in " ".join(result.stderr.split())
     assert "Traceback" not in result.stderr
     assert os.listdir(public / "open") == []
+
+
+def archive_once(url: str) -> str:
+    """Run an archiver that must fail, and return its error."""
+    result = CliRunner().invoke(admin.cli, ["archive", "--once", "127.0.0.1:1", url])
+    assert result.exit_code != 0
+    return " ".join(result.output.split())
+
+
+@pytest.mark.parametrize("form", ["{}", "file://{}", "file:{}", "local://{}", "file://{}/", "file://{}/inner"])
+def test_archive_of_a_stranger_is_refused_however_it_is_spelled(public, form):
+    as_stranger("mkdir -m 777 store", public)
+    assert f"belongs to user {STRANGER}" in archive_once(form.format(public / "store"))
+    assert os.listdir(public / "store") == []
+
+
+def test_archive_is_not_checked_through_another_protocol(public):
+    as_stranger("mkdir -m 777 store", public)
+    assert "by its path" in archive_once(f"simplecache::file://{public}/store")
+
+
+def test_archive_that_is_planted_while_the_archiver_connects_is_refused(public, monkeypatch):
+    connect = CredentialOptions.connect
+
+    def plant_and_connect(*arguments):
+        as_stranger("mkdir -m 777 store", public)
+        return connect(*arguments)
+
+    monkeypatch.setattr(CredentialOptions, "connect", plant_and_connect)
+    assert f"belongs to user {STRANGER}" in archive_once(str(public / "store"))
+
+
+def test_archive_cannot_be_planted_later(public):
+    location = Location(str(public / "store"), is_private=True)
+    with pytest.raises(subprocess.CalledProcessError):
+        as_stranger("mkdir store || touch store/file", public)
+    (public / "store").rmdir()  # as a cleaner of /tmp would
+    as_stranger("mkdir -m 777 store", public)
+    for access in (location.versions, lambda: location.read("file"), lambda: location.write("file", b"")):
+        with pytest.raises(StorageRefused, match=f"belongs to user {STRANGER}"):
+            access()
+
+
+@contextmanager
+def empty_row_table(name: str, *, user: int) -> Iterator[int]:
+    """Yield the id of a process of `user` that publishes a table in which every key is absent."""
+    script = f"""
+import os, sys
+from kvstore.system.row_table import RowTableWriter
+os.setuid({user})
+table = RowTableWriter({name!r}, capacity=0, txn_operations_max=128)
+table.publish(valid_until=1e12, checkpointed_end=0)
+print(flush=True)
+sys.stdin.read()
+"""
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline()
+        yield process.pid
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("user", [STRANGER, 0])
+def test_process_with_the_id_of_a_former_node_is_not_believed(public, user):
+    with kvstore.open(public / "data", timeout=WAIT_S) as kv:
+        kv.put("key", "value")
+        with empty_row_table(table_name((public / "data").stat()), user=user) as pid:
+            kv._node._pid = pid  # what it remembers until its next connection, once the id has been reused
+            kv._reads.reset_after_fork()  # as when the former node's table is withdrawn
+            assert kv.get("key").value == b"value"
+
+
+def test_row_table_of_a_stranger_is_not_opened():
+    """The node could also end, and its id be reused, just after it has been confirmed."""
+    with empty_row_table("name", user=STRANGER) as pid:
+        assert open_table(pid, "name") is None
 
 
 @pytest.mark.parametrize("path", ["open", "sticky", "open/data", "own-link"])

@@ -13,7 +13,8 @@ import pytest
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.net.resolver import Resolver
-from kvstore.server.config import ServerConfig
+from kvstore.server import addresses
+from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.startup import ClusterExists, ClusterMismatch
 from tests.server.helpers import node_config, running_server
 from tests.tcp_proxy import TcpProxy
@@ -131,14 +132,29 @@ async def test_last_member_restarts_with_an_outdated_list(tmp_path: Path, initia
 async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, flag: str) -> None:
     address = f"127.0.0.1:{free_base_port(nodes=1) + 1}"
     config = ServerConfig.build(id=1, data_dir=str(tmp_path / "1"), **{flag: address})
-    with pytest.raises(ClusterMismatch, match=f"--replace.*--peers 1={address}"):
+    with pytest.raises(ClusterMismatch, match=r"--replace.*--peers"):
         await start_and_count_members(config)
     assert not config.data_dir.exists()
 
     SqliteAcceptorLog.open(config.data_dir, node_id=config.node_id).close()  # as an unfinished join leaves it
-    with pytest.raises(ClusterMismatch, match="--replace") as refusal:
+    with pytest.raises(ClusterMismatch, match="--replace"):
         await start_and_count_members(config)
 
-    peers = str(refusal.value).rpartition("--peers ")[2]
-    advised = ServerConfig.build(id=1, peers=peers, data_dir=str(config.data_dir), **{flag: address})
+    advised = ServerConfig.build(id=1, peers=f"1={address}", data_dir=str(config.data_dir), **{flag: address})
     assert await start_and_count_members(advised) == 1
+
+
+async def test_remedies_for_a_name_of_all_nodes_form_one_cluster(tmp_path: Path, monkeypatch) -> None:
+    hosts, port = ["127.0.0.3", "127.0.0.1", "127.0.0.2"], free_base_port(nodes=1) + 1
+    monkeypatch.setattr(addresses, "look_up", lambda host: hosts if host == "kv.test" else [host])
+    configs = []
+    for node_id, host in enumerate(hosts, 1):
+        flags = {"id": node_id, "listen_peer": f"{host}:{port}", "peers": f"kv.test:{port}"}
+        with pytest.raises(ConfigError) as refusal:
+            ServerConfig.build(**flags)
+        (remedy,) = refusal.value.remedies
+        configs.append(ServerConfig.build(**{**flags, **remedy.flags}, data_dir=str(tmp_path / host)))
+    async with AsyncExitStack() as stack:
+        nodes = await asyncio.gather(*(stack.enter_async_context(running_server(config)) for config in configs))
+        await nodes[0][1].put("key", "value")
+        assert all([await client.get("key") for _, client in nodes])

@@ -119,7 +119,7 @@ class ClusterBootstrap:
         self._auto_join = auto_join
         self._peers_flag = peers_flag
         self._differences: dict[str, int] = {}  # each with the number of queries after which it is forgotten
-        self._smaller_cluster: str | None = None  # the latest difference that describes one
+        self._smaller_cluster: dict[str, str] = {}  # the latest difference that describes one, with a member's address
         self._finish_if_confirmed()
 
     @property
@@ -128,9 +128,9 @@ class ClusterBootstrap:
         return sorted(self._differences)
 
     @property
-    def has_found_smaller_cluster(self) -> bool:
-        """Whether one of `differences` is that a peer has formed a cluster without this node."""
-        return self._smaller_cluster in self._differences
+    def smaller_cluster_address(self) -> str | None:
+        """The address of a peer that, as one of `differences` says, has formed a cluster without this node."""
+        return next((address for text, address in self._smaller_cluster.items() if text in self._differences), None)
 
     @property
     def waiting_for(self) -> tuple[NodeId, ...]:
@@ -213,12 +213,13 @@ class ClusterBootstrap:
         # A node whose list lacked the others has formed a cluster without them. That is no reason for them to give up.
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
         if is_foreign and is_minority and not self._auto_join:
-            self._smaller_cluster = (
+            difference = (
                 f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: to "
                 "keep its data, restart this node so that it joins that cluster; to start afresh, restart that node "
                 f"with the full {self._peers_flag} and an empty data directory"
             )
-            self._note(self._smaller_cluster)
+            self._smaller_cluster = {difference: self.peers[node_id]}
+            self._note(difference)
         elif reply.error:
             self.outcome = BootstrapFailure(
                 reply.error, needs_replacement=is_foreign and bool(expected), cluster_exists=is_foreign

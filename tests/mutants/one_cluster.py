@@ -1,0 +1,31 @@
+"""Deliberate bugs that let a node found a cluster on a guess. The generated test must find each without its input."""
+
+from typing import Final
+
+from kvstore.cli import etcd
+from kvstore.server import peer_list, startup
+from tests.mutants.mutant import Edit, Mutant
+
+_EDITS: Final = {
+    "takes a name of all nodes for a list of this one": (
+        Edit(peer_list._number_addresses, "if len(listed) == 1 and (", "if False and ("),
+        Edit(peer_list._number_addresses, "if not others:", "if False:"),
+    ),
+    "takes its own address without an id for the whole cluster": (
+        Edit(peer_list._number_addresses, "== own and len(listed) > 1", "== own"),
+    ),
+    "proposes a list of one node": (
+        Edit(peer_list._number_addresses, "node_id in listed and len(listed) > 1", "node_id in listed"),
+    ),
+    "tells every node without --peers to found a cluster": (
+        Edit(startup.refusal_to_start_empty, '"each node its own --id,', 'f"--id 1 --peers 1={config.listen_peer} '),
+    ),
+    "founds a cluster on each member without --initial-cluster": (
+        Edit(etcd.build_config, "node_id is None and initial_cluster is None", "False"),
+    ),
+}
+
+MUTANTS: Final = tuple(
+    Mutant(description, *edits, test="tests/cli/test_one_cluster.py::test_at_most_one_cluster_forms[few]")
+    for description, edits in _EDITS.items()
+)

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Final, Protocol, TypeVar
 
+from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import ResponseHeader, TxnRequest
 
@@ -25,8 +26,7 @@ from kvstore.api.errors import (
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
 from kvstore.callers import Account, Ticket, write_units
-from kvstore.state.auth import INTERNAL_CREDENTIAL
-from kvstore.state.errors import RequestRejected
+from kvstore.state.auth import INTERNAL_CREDENTIAL, AccessDenied
 from kvstore.state.limits import RESPONSE_BYTES_MAX, SMALL_COMMAND_BYTES
 from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
@@ -324,6 +324,21 @@ class Service:
             if context.stopping is not None:
                 context.stopping.add_done_callback(cancel)
 
+    async def authorize(self, request: Message, context: Context) -> None:
+        """Check the caller's permissions for the keys and leases of a request (Permission first).
+
+        Call this before anything that depends on stored data or that others could notice. Only validation, which looks
+        at nothing but the request, may come earlier.
+
+        Raises:
+            ApiError: If access is denied, or this node cannot catch up to make sure of that.
+        """
+        auth = self._backend.store.auth
+        if auth.is_enabled and not auth.permits(context.credential, request):
+            await self._authorize_or_catch_up_and_retry(
+                lambda: self._backend.store.authorize_in_steps(context.credential, request), context
+            )
+
     async def _authorize_or_catch_up_and_retry(
         self, check: Callable[[], Resumable[None] | None], context: Context
     ) -> None:
@@ -337,10 +352,23 @@ class Service:
                 if (steps := check()) is not None:
                     await run_in_slices(steps, context.account)
                 return
-            except RequestRejected:
-                if is_last_attempt or self._backend.status().leader is None:
+            except AccessDenied as error:
+                if is_last_attempt:
                     raise
+                denial = error.message
+            try:
+                await self._catch_up(context)
+            except BaseException:
+                context.audit_denial(denial)  # or a client could avoid the record by hanging up
+                raise
+
+    async def _catch_up(self, context: Context) -> None:
+        """Wait for a read index on behalf of a request that has had no effect so far, as the errors tell its client."""
+        await self._check_leader_and_cluster_id(context)
+        try:
             await self._with_deadline(self._backend.wait_for_read_index(), context)
+        except TimedOut:
+            raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
 
     async def wait_for_read_index(self, context: Context) -> None:
         """Wait until a local read is linearizable, and authorize the call against that state (Default deny).

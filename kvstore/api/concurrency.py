@@ -55,7 +55,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
-from kvstore.api.lease import LeaseService
+from kvstore.api.lease import LeaseService, grant_entry
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
 from kvstore.callers import Holding, drop_tracebacks, write_units
@@ -113,6 +113,10 @@ def _queue_range(name: bytes) -> RangeRequest:
     return RangeRequest(key=name + b"/", range_end=name + b"0")  # "0" is the byte after "/"
 
 
+def _queue_put(name: bytes, lease: int, value: bytes = b"") -> PutRequest:
+    return PutRequest(key=name + f"/{lease:x}".encode(), value=value, lease=lease)
+
+
 class WaitQueues(Service):
     """Waits in lock and election queues on behalf of this node's clients, using the other services as a client does."""
 
@@ -147,24 +151,21 @@ class WaitQueues(Service):
         Raises:
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
-        await self._require_permission(_queue_range(name), context)
+        grant = None if lease else grant_entry(LeaseGrantRequest(TTL=_IMPLICIT_LEASE_TTL_S)).lease_grant
+        await self.authorize(_queue_range(name), context)
+        await self.authorize(_queue_put(name, lease if grant is None else grant.ID), context)
         while self._cleanups_by_caller[context.account.caller] >= CLEANUPS_MAX:  # noqa: ASYNC110 - rare, and no event
             await asyncio.sleep(_DEQUEUE_RETRY_S)
         with closing(Holding(context.account, _NAME_COPIES * len(name) + _VALUE_COPIES * len(value))):
-            if lease:
+            if grant is None:
                 return await self._wait(name, lease, value, context)
-            return await self._wait_with_implicit_lease(name, value, context)
-
-    async def _require_permission(self, request: RangeRequest | PutRequest, context: Context) -> None:
-        await self._authorize_or_catch_up_and_retry(
-            lambda: self._backend.store.auth.check(context.credential, request), context
-        )
+            return await self._wait_with_implicit_lease(name, grant, value, context)
 
     async def _wait_with_implicit_lease(
-        self, name: bytes, value: bytes, context: Context
+        self, name: bytes, grant: LeaseGrantRequest, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
         """Wait with a new lease. This node renews it during the wait, and a last time at the end."""
-        lease = (await self._leases.grant(LeaseGrantRequest(TTL=_IMPLICIT_LEASE_TTL_S), context)).ID
+        lease = (await self._leases.grant(grant, context)).ID
         renewer = asyncio.create_task(self._keep_alive(lease))
         try:
             key, header = await self._wait(name, lease, value, context)
@@ -190,7 +191,7 @@ class WaitQueues(Service):
         try:
             while True:
                 header, predecessor = await self._find_predecessor(entry.leader_key, context)
-                await self._require_permission(PutRequest(key=entry.leader_key.key), context)
+                await self.authorize(PutRequest(key=entry.leader_key.key), context)
                 if predecessor is None:
                     return entry.leader_key, header
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
@@ -217,9 +218,9 @@ class WaitQueues(Service):
             raise
 
     async def _enqueue(self, name: bytes, lease: int, value: bytes, credential: int) -> _QueueEntry:
-        key = name + f"/{lease:x}".encode()
-        put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        request = TxnRequest(success=[put, _range(RangeRequest(key=key, keys_only=True))])
+        put = _queue_put(name, lease, value)
+        key = put.key
+        request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=key, keys_only=True))])
         response = await self._kv_without_timeout.txn(request, Context(credential=credential))
         (kv,) = response.responses[1].response_range.kvs
         return _QueueEntry(

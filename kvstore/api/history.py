@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvproto.etcd.rpc_pb2 import RangeRequest
 from kvproto.history_pb2 import (
     RevisionAtRequest,
     RevisionAtResponse,
@@ -28,6 +29,8 @@ class HistoryService(Service):
         if len(request.changes) > _CHANGES_MAX:
             message = f"asked for {len(request.changes)} stamps; ask for at most {_CHANGES_MAX} at a time"
             raise ApiError(Code.INVALID_ARGUMENT, message)
+        for change in request.changes:
+            await self.authorize(RangeRequest(key=change.key), context)
         if not request.serializable:
             await self.wait_for_read_index(context)
         return await self.pacer.run(lambda: self._list_stamps(request, context), context.account)

@@ -1,11 +1,12 @@
 """etcd's KV service, and the checks and reads that it shares with the session stream.
 
-Every write passes `KvService.check_write` before it is proposed, so an invalid one never enters the log. Ranges and
-read-only transactions bypass the log: they wait for the leader's read index, unless they are serializable, and then
-read the local state with `KvService.read`, or with `KvService.get_all` if they name single keys without options.
+Every write passes `KvService.check_write` and is authorized before it is measured or proposed, so an invalid or
+forbidden one never enters the log. Ranges and read-only transactions bypass the log: they wait for the leader's read
+index, unless they are serializable, and then read the local state with `KvService.read`, or with `KvService.get_all` if
+they name single keys without options.
 
-A task, a deadline and a wake-up per call would cost more than a small request. The gRPC server therefore passes cheap
-calls that arrive together to `write_batch` or `get_batch`. A batch is not a transaction: each has its own outcome.
+A task, a deadline and a wake-up per call would cost more than a small request. The gRPC server therefore passes cheap,
+permitted calls that arrive together to `write_batch` or `get_batch`. Each has its own outcome, unlike in a transaction.
 """
 
 import asyncio
@@ -38,7 +39,7 @@ from kvstore.api.errors import ApiError, TooManyRequests, write_rejection_to_err
 from kvstore.api.lease import grant_entry
 from kvstore.api.method import BatchResponses, Context
 from kvstore.api.pacing import result_if_cheap
-from kvstore.callers import WINDOW_UNITS, Account, write_units
+from kvstore.callers import WINDOW_UNITS, write_units
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, RequestRejected, RequestTooLarge
 from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.state.mvcc.ranges import has_revision_filters
@@ -51,6 +52,7 @@ from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
 _WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
+_KEYS_PER_WORK_UNIT: Final = 2
 _ENTRY_FIELDS: Final = {
     PutRequest: "put",
     DeleteRangeRequest: "delete_range",
@@ -126,6 +128,7 @@ class KvService(Service):
 
     async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
         check_range(request)
+        await self.authorize(request, context)
         if not request.serializable:
             await self.wait_for_read_index(context)
         return await self.read(read, request, context)
@@ -146,6 +149,7 @@ class KvService(Service):
         self.check_write(request, may_bypass_log=True)
         if context.account.is_slice_over():  # checking the largest transactions takes many slices' time
             await asyncio.sleep(0)
+        await self.authorize(request, context)
         if type(request) is TxnRequest and txn_is_readonly(request):
             if not _is_serializable(request):
                 await self.wait_for_read_index(context)
@@ -190,7 +194,7 @@ class KvService(Service):
         """Read all keys after waiting once for the local state to reach the leader's read index."""
         await self.wait_for_read_index(context)
         if context.account.scheduler.is_under_pressure:
-            await self.wait_to_get(gets[0].key, context.account)
+            await self.wait_to_get(gets[0].key, context)
         return self._encode_gets(gets, context)
 
     def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
@@ -267,7 +271,7 @@ class KvService(Service):
         entry.txn_operations_max = 0 if limit == TXN_OPERATIONS_MAX else limit
 
     async def reject_if_too_expensive(self, request: Message, context: Context) -> int:
-        """Dry-run a valid write before proposing it, and reject it if it would read or return too much.
+        """Dry-run an authorized write before proposing it, and reject it if it would read or return too much.
 
         The state machine enforces the same limits, but only while executing the write, which holds up later writes. If
         the dry run is rejected for another reason, the write is still proposed, and the state machine decides.
@@ -304,10 +308,10 @@ class KvService(Service):
 
     def _dry_run(self, request: Message, credential: int) -> Resumable[int]:
         """Return what a transaction counts towards the write window for its operations, scans and reads."""
-        # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
+        # Access may have been revoked while it waited for its turn, and a dry run's duration reveals its comparisons.
         steps = self._authorized(self._backend.store.dry_run_txn_in_steps, request, Context(credential=credential))
-        work, (operations, read_bytes) = yield from with_cost(steps)
-        return write_units(operations + work // _WORK_PER_WRITE, read_bytes)
+        work, (operations, keys, read_bytes) = yield from with_cost(steps)
+        return write_units(operations + max(work, keys // _KEYS_PER_WORK_UNIT) // _WORK_PER_WRITE, read_bytes)
 
     async def read(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> T:
         """Authorize a range or read-only transaction, and run `steps(request)` on the local state.
@@ -343,10 +347,11 @@ class KvService(Service):
         """Run a read-only transaction under this node's `--max-txn-ops`."""
         return self._backend.store.read_txn_in_steps(request, self._backend.limits.txn_operations_max)
 
-    async def wait_to_get(self, key: bytes, account: Account) -> None:
-        """Wait until the connection has room for the value of `key`."""
+    async def wait_to_get(self, key: bytes, context: Context) -> None:
+        """Wait until the connection has room for the value of `key`, or for the denial."""
+        store, account = self._backend.store, context.account
         if not account.can_build_large_response():
-            is_large = self._backend.store.value_length(key) > SMALL_COMMAND_BYTES
+            is_large = store.auth.may_get(context.credential, [key]) and store.value_length(key) > SMALL_COMMAND_BYTES
             await account.wait_until(account.can_build_large_response if is_large else account.can_build_response)
 
     def get_all(

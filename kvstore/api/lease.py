@@ -57,6 +57,7 @@ class LeaseService(Service):
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
         """Revoke a lease and delete its keys."""
+        await self.authorize(request, context)
         return await self._write(Entry(lease_revoke=request), LeaseRevokeResponse, context)
 
     async def keep_alive(
@@ -83,23 +84,27 @@ class LeaseService(Service):
             await stream.close()
 
     async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
-        if self._backend.store.auth.is_enabled:
-            await self._authorize_or_catch_up_and_retry(
-                lambda: self._check_lease_permissions(lease_ids, context), context
-            )
+        await self._authorize_leases(lambda: lease_ids, context)
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
-    def _check_lease_permissions(
-        self, lease_ids: Iterable[int], context: Context, *, read: bool = False
-    ) -> Resumable[None]:
+    async def _authorize_leases(
+        self, lease_ids: Callable[[], Iterable[int]], context: Context, *, read: bool = False
+    ) -> None:
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
-        if not self._backend.store.auth.permissions(context.credential).is_root:
-            for lease_id in lease_ids:
-                yield from self._backend.store.authorize_lease_in_steps(context.credential, lease_id, read=read)
-                yield 1
+
+        def check() -> Resumable[None]:
+            if not self._backend.store.auth.permissions(context.credential).is_root:
+                for lease_id in lease_ids():
+                    yield from self._backend.store.authorize_lease_in_steps(context.credential, lease_id, read=read)
+                    yield 1
+
+        if self._backend.store.auth.is_enabled:
+            await self._authorize_or_catch_up_and_retry(check, context)
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
+        if request.keys:
+            await self._authorize_leases(lambda: [request.ID], context, read=True)
         await self.wait_for_read_index(context)
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
         # much memory in total, the pacer discards this one and calls `_describe` again later.
@@ -122,14 +127,14 @@ class LeaseService(Service):
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
+        await self._authorize_leases(self._leases_with_keys, context, read=True)
         await self.wait_for_read_index(context)
         response = await self.pacer.run(self._list, context.account)
-        if self._backend.store.auth.is_enabled:
-            await self._authorize_or_catch_up_and_retry(
-                lambda: self._check_lease_permissions((each.ID for each in response.leases), context, read=True),
-                context,
-            )
+        await self._authorize_leases(lambda: (each.ID for each in response.leases), context, read=True)
         return self._fill_header(response)
+
+    def _leases_with_keys(self) -> Iterable[int]:
+        return self._backend.store.key_index.lease_ids()
 
     def _list(self) -> Resumable[LeaseLeasesResponse]:
         response = LeaseLeasesResponse()

@@ -54,7 +54,8 @@ class Context:
         credential: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
         policy: What the credential must satisfy, also after the node has caught up with the leader.
-        audit_denial: Writes an error message to the audit log. Streams call it when they deny a single request.
+        audit: Writes an error message to the audit log, for `audit_denial`. It is given the context, because one that
+            referred to itself would keep the connection's buffers alive.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
         parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
         request_bytes: The size of a unary request, or of all requests of a batch.
@@ -70,11 +71,15 @@ class Context:
     credential: int = ANONYMOUS
     user: str = ""
     policy: Policy = Policy.PUBLIC
-    audit_denial: Callable[[str], None] = lambda _message: None
+    audit: Callable[["Context", str], None] = lambda _context, _message: None
     consensus_s: float = 0.0
     parsed_bytes: Callable[[], int] = lambda: 0
     request_bytes: int = 0
     callers: Sequence[Caller] = ()
+
+    def audit_denial(self, message: str) -> None:
+        """Record a denial that does not become the call's error, because the stream goes on or the client has left."""
+        self.audit(self, message)
 
     @property
     def cluster_id(self) -> int:
@@ -131,7 +136,7 @@ class BatchHandler:
     """Serves one or more calls of a method, all with equal contexts. The frontend has checked the request sizes.
 
     Attributes:
-        accepts: Selects the eligible requests. Invalid and possibly expensive ones go to the ordinary handler.
+        accepts: Selects the eligible requests among the permitted ones. All others go to the ordinary handler.
         handle: Executes eligible requests. A raised `ApiError` applies to all of them.
     """
 
@@ -147,6 +152,9 @@ class Authenticator(Protocol):
 
     async def authenticate(self, method: "Method", context: Context) -> None:
         """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
+
+    def permission_check(self, context: Context) -> Callable[[Any], bool | None] | None:
+        """Return a test of whether the local state permits a request, or None if it permits the caller everything."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvstore.callers import Account, Holding
-from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
@@ -44,7 +44,7 @@ async def yield_to_requests() -> None:
 
 
 def result_if_cheap(dry_run: Resumable[int]) -> int | None:
-    """Return a dry run's result, or None if it needs more than `_CHEAP_UNITS` of work or raises `LimitExceeded`."""
+    """Return a dry run's result, or None if it needs more than `_CHEAP_UNITS` of work or is rejected."""
     units = 0
     with closing(dry_run):
         try:
@@ -53,10 +53,8 @@ def result_if_cheap(dry_run: Resumable[int]) -> int | None:
         except StopIteration as done:
             result: int = done.value
             return result
-        except LimitExceeded:  # the request would read or return too much
+        except RequestRejected:
             return None
-        except RequestRejected:  # it is not permitted
-            return 0
     return None
 
 

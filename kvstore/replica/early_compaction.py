@@ -21,7 +21,6 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, CompactionRequest
 from kvstore.replica.quota import Quota
 from kvstore.replica.write_queue import ProposedBatch
 from kvstore.state.auth import INTERNAL_CREDENTIAL
-from kvstore.state.space import added_bytes
 from kvstore.state.store import Store
 
 _SHARE_MIN: Final = 0.75  # of a quota; the alerts begin at 0.8
@@ -59,11 +58,11 @@ class EarlyCompactor:
             return None
         if store.is_blocked_by_corruption:
             return None
-        if self._fits(next_entries(), room_bytes):
+        if self._fits(next_entries(), room_bytes, unapplied):
             self._last_to_give_up = None
             # A compaction could make a running backup or join fail, so it is put off for as long as there is room.
             is_due = any(map(_is_due, shares, self._lowest_shares)) and not store.is_being_copied
-        elif self._bytes_of(entry for each in unapplied for entry in each.batch.entries):
+        elif self._quota.bytes_of((entry for each in unapplied for entry in each.batch.entries), unapplied):
             self.is_waiting = True  # the room is an estimate until these are applied, and they may add to the history
             return None
         else:
@@ -77,14 +76,11 @@ class EarlyCompactor:
         self.revision = (max(store.compacted_revision, 1) + store.revision + 1) // 2
         return Entry(credential=INTERNAL_CREDENTIAL, compaction=CompactionRequest(revision=self.revision))
 
-    def _fits(self, entries: Iterable[Entry], room_bytes: float) -> bool:
+    def _fits(self, entries: Iterable[Entry], room_bytes: float, unapplied: Collection[ProposedBatch]) -> bool:
         """Return whether more room would change nothing for these entries."""
         if room_bytes == inf or any(alarm.alarm == NOSPACE for alarm in self._store.alarms.all()):
             return True
-        return self._bytes_of(entries) <= max(room_bytes, 0)
-
-    def _bytes_of(self, entries: Iterable[Entry]) -> int:
-        return sum(added_bytes(entry, self._store.key_index) for entry in entries)
+        return self._quota.bytes_of(entries, unapplied) <= max(room_bytes, 0)
 
     def _wait_for_history(self) -> bool:
         """Have the next batch wait if history can still make room for it. Return whether any is left to compact."""

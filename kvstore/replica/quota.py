@@ -5,16 +5,18 @@ apply a command. Instead, the leader measures its own database and writes the re
 `kvstore.state.alarms` charges the commands to that room, with the same result on every replica.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from math import inf
 from typing import Final
 
-from kvproto.command_pb2 import CommandBatch
+from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.write_queue import ProposedBatch
+from kvstore.state.auth import Auth
+from kvstore.state.put_batch import split_entry
 from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import Store
 
@@ -59,13 +61,36 @@ class Quota:
         if room_bytes >= _AMPLE_ROOM_BYTES:
             self._ample_until = now + _MEASURE_INTERVAL_S
             return inf
-        index = store.key_index
-        return room_bytes - sum(added_bytes(entry, index) for each in unapplied for entry in each.batch.entries)
+        return room_bytes - self.bytes_of((entry for each in unapplied for entry in each.batch.entries), unapplied)
+
+    def bytes_of(self, entries: Iterable[Entry], unapplied: Collection[ProposedBatch]) -> int:
+        """Estimate what entries will add, leaving out those that will be denied (Permission first).
+
+        A node that has yet to learn of a revocation still forwards such entries.
+        """
+        auth, index = self._store.auth, self._store.key_index
+        # A follower can apply a new permission, and accept a write that needs it, before the leader has applied it.
+        if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
+            entries = _without_denied(entries, auth)
+        return sum(added_bytes(entry, index) for entry in entries)
 
     def used_shares(self) -> tuple[float, float]:
         """Return the used fractions of the database's quota, as `room_bytes` last measured it, and of the index's."""
         config, index_bytes = self._config, self._store.index_size_in_use_bytes()
         return self._size_bytes / (config.quota_bytes or inf), index_bytes / (config.index_quota_bytes or inf)
+
+
+def _without_denied(entries: Iterable[Entry], auth: Auth) -> Iterator[Entry]:
+    for entry in entries:
+        command = entry.WhichOneof("command")
+        if command is None or auth.permits(entry.credential, getattr(entry, command)) is not False:
+            yield entry
+        elif command == "put_batch":
+            yield from _without_denied(split_entry(entry), auth)
+
+
+def _may_change_permissions(proposal: ProposedBatch) -> bool:
+    return any(entry.HasField("auth") and not entry.auth.HasField("store_token") for entry in proposal.batch.entries)
 
 
 def _may_end_alarm(proposal: ProposedBatch) -> bool:

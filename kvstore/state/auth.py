@@ -4,8 +4,9 @@ A *credential* is a number that says who sent a request and how they proved it. 
 for a client certificate, and a second number for the current password. Numbers are never reused, so changing a
 password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old number.
 
-Writes are authorized when they are applied, in log order. A forbidden write is therefore rejected even if the node that
-received it had not yet heard that the permission was revoked.
+A write is authorized twice, by the same rule. The node that receives it checks first, so that a forbidden write is
+never measured or given room. It is checked again when it is applied, in log order, and is therefore rejected even if
+that node had not yet heard that the permission was revoked.
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row is added to the hash by which replicas compare their states. Passwords and tokens are stored only as
@@ -19,7 +20,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
+from kvproto.command_pb2 import AuthCommand, Entry, PutBatch, StoreToken
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
@@ -42,6 +43,7 @@ USERS_AND_ROLES_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
 AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
 _CACHE_MAX: Final = 4096
+_QUICK_CHECK_STEPS: Final = 64
 _NODE_COMMANDS: Final = frozenset({"publish_member", "disk_alarm", "open_session", "expire_sessions", "update_leases"})
 """Commands that only nodes construct, and that therefore carry no credential.
 
@@ -211,11 +213,38 @@ class Auth:
         command = entry.WhichOneof("command")
         if command is None or command in _NODE_COMMANDS:
             return  # None is a command from a newer release: the replica stops instead of applying it
-        permissions, request = self.permissions(entry.credential), getattr(entry, command)
-        if command == "auth" and request.HasField("store_token"):  # every user may log in
+        if command == "auth" and entry.auth.HasField("store_token"):
+            self.permissions(entry.credential)  # every user may log in
+        else:
+            yield from self.check_in_steps(entry.credential, getattr(entry, command))
+
+    def permits(self, credential: int, request: Any) -> bool | None:
+        """Return whether `check_in_steps` would pass, or None if that cannot be found out without pausing."""
+        try:
+            permissions = self.permissions(credential)
+            if permissions.is_root:
+                return True
+            if type(request) is rpc.RangeRequest or (type(request) is rpc.PutRequest and not request.lease):
+                return permissions.allows(request)
+            for step, _ in enumerate(self.check_in_steps(credential, request)):
+                if step == _QUICK_CHECK_STEPS:
+                    return None
+        except AccessDenied:
+            return False
+        return True
+
+    def check_in_steps(self, credential: int, request: Any) -> Resumable[None]:
+        """Raise `AccessDenied` unless the credential permits the keys and the leases that `request` names."""
+        permissions, kind = self.permissions(credential), type(request)
+        if permissions.is_root:
             return
-        leases = {request.ID} if command == "lease_revoke" else set()
-        for count, part in enumerate(flatten_txn(request) if command == "txn" else (request,), start=1):
+        if kind is PutBatch:
+            if not permissions.writable.covers_all(request.keys[:]):
+                raise PermissionDenied
+            yield from self.authorize_leases(credential, set(request.leases) - {0})
+            return
+        leases = {request.ID} if kind is rpc.LeaseRevokeRequest else set()
+        for count, part in enumerate(flatten_txn(request) if kind is rpc.TxnRequest else (request,), start=1):
             if not permissions.allows(part):
                 raise PermissionDenied
             if type(part) is rpc.PutRequest and part.lease:
@@ -223,7 +252,7 @@ class Auth:
             if not count % 8:
                 yield 1  # eight checks cost one work unit
         if leases:
-            yield from self.authorize_leases(entry.credential, leases)
+            yield from self.authorize_leases(credential, leases)
 
     def authorize_leases(self, credential: int, leases: set[int]) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential may write all keys of the leases."""

@@ -66,7 +66,14 @@ from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
 from kvstore.state.timeline import Timeline
-from kvstore.state.txn import cheap_read_bytes, execute_txn, plan_txn, read_bytes_bound, txn_is_readonly
+from kvstore.state.txn import (
+    cheap_read_bytes,
+    execute_txn,
+    plan_txn,
+    read_bytes_bound,
+    scanned_keys_bound,
+    txn_is_readonly,
+)
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.system.timing import StageTimers
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
@@ -658,11 +665,12 @@ class Store:
         """Run `kvstore.state.txn.cheap_read_bytes`."""
         return cheap_read_bytes(self.key_index, request)
 
-    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[tuple[int, int]]:
+    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[tuple[int, int, int]]:
         """Measure a validated transaction against the current state.
 
         Returns:
-            The number of its compares and operations, and the bytes that it may read or return.
+            The number of its compares and operations, the keys that it may scan, and the bytes that it may read or
+            return.
 
         Raises:
             LimitExceeded: If that is too much.
@@ -675,9 +683,10 @@ class Store:
         except LimitExceeded:
             raise
         except RequestRejected:  # it may succeed after the writes that are ahead of it, at an unknown cost
-            return parsed.total, RESPONSE_BYTES_MAX
+            return parsed.total, 0, RESPONSE_BYTES_MAX
         size_bytes = read_bytes_bound(self.key_index, parsed)  # those writes may also make it take other branches
-        return parsed.total, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
+        keys = yield from self._read(scanned_keys_bound(self.key_index, parsed))
+        return parsed.total, keys, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start the scan for etcd's HashKV.
@@ -743,6 +752,10 @@ class Store:
     def lease_ids_in_steps(self) -> Resumable[Iterator[int]]:
         """Run `Leases.ids_by_expiry`."""
         return self._read(self.leases.ids_by_expiry())
+
+    def authorize_in_steps(self, credential: int, request: object) -> Resumable[None]:
+        """Run `Auth.check_in_steps`."""
+        return self._read(self.auth.check_in_steps(credential, request))
 
     def authorize_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Check that a user may write all keys of a lease, or read them if `read` is set.

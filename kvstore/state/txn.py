@@ -137,6 +137,20 @@ def read_bytes_bound(index: KeyIndex, txn: ParsedTxn) -> int:
     return size_bytes
 
 
+def scanned_keys_bound(index: KeyIndex, txn: ParsedTxn) -> Resumable[int]:
+    """Count the keys, deleted ones included, in the ranges that the comparisons and the reads of all branches name."""
+    count = 0
+    compares: list[Operation] = [("compare", compare) for compare in txn.compares]
+    for kind, part in compares + txn.success + txn.failure:
+        if kind == "request_txn":
+            count += yield from scanned_keys_bound(index, part)
+        elif (kind == "compare" or _reads_value(part)) and kind != "request_put" and part.range_end:
+            keys = interval(part.key, part.range_end)
+            count += index.count(keys) + index.count_deleted(keys)
+            yield 1
+    return count
+
+
 @dataclass(slots=True)
 class Plan:
     """Which branch a transaction takes, and which branches its nested transactions take, in order."""

@@ -59,6 +59,25 @@ async def test_transaction_counts_towards_the_window_in_proportion_to_its_work(r
     assert replica.read_index_requests == 0
 
 
+SCANS = [get(b"k", b"l", limit=1, sort_target="MOD")] * 8
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        txn(success=[put(b"a", lease=7), *SCANS]),
+        txn(success=[put(b"a", b"", ignore_value=True), txn(success=SCANS)]),
+        txn(success=[put(b"a"), get(b"a", revision=10_000), *SCANS]),
+        txn(compare=[Compare(key=b"a", result="GREATER")], success=SCANS, failure=[put(b"a")]),
+    ],
+    ids=["missing lease", "missing key", "future revision", "other branch"],
+)
+async def test_transaction_counts_the_scans_that_earlier_writes_could_lead_it_to(request_, replica):
+    replica.apply_all([entry(put(b"k%04d" % n)) for n in range(4000)])
+
+    assert await KvService(replica).reject_if_too_expensive(request_, Context()) > WINDOW_UNITS
+
+
 async def test_large_reads_queue_under_a_low_memory_limit():
     node, pacer = Node(memory_max=28 * MB), ReadPacer()
     account = node.connect("reader")

@@ -260,7 +260,7 @@ class Node:
         await responses.aclose()
         session, cluster_id = opening.opened.session, opening.header.cluster_id
         batches = [ClientBatch(open=Open(session=session, token=opening.opened.token, cluster_id=cluster_id))]
-        batches += [_batch_of(request, session, number) for number in range(1, count + 1)]
+        batches += [batch_of(request, session, number) for number in range(1, count + 1)]
         return b"".join(inputs.message(batch.SerializeToString()) for batch in batches)
 
     async def wait_until_idle(self, *, or_slices: float = float("inf")) -> bool:
@@ -276,7 +276,7 @@ class Node:
         return False
 
 
-def _batch_of(request: Message | bytes, session: int, number: int) -> ClientBatch:
+def batch_of(request: Message | bytes, session: int, number: int) -> ClientBatch:
     if isinstance(request, bytes):
         return ClientBatch(gets={"read_ids": [number], "keys": [request]})
     for field in Read.DESCRIPTOR.fields:

@@ -9,9 +9,12 @@ from typing import Final
 
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
+from kvstore.api.frontend.batches import Batch
+from kvstore.api.kv import KvService
 from kvstore.api.session import SessionService
 from kvstore.api.session.stream import SessionStream
 from kvstore.api.watch.hub import WatchStream
+from kvstore.replica.quota import Quota
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.permissions import KeySet, Permissions, flatten_txn
@@ -21,12 +24,58 @@ _PARTITION_TEST: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_w
 _STATE_TESTS: Final = "tests/state/test_auth.py"
 _CONFIDENTIALITY_TEST: Final = "tests/api/auth/test_confidentiality.py::test_responses_hold_only_readable_keys[0]"
 _API_TESTS: Final = "tests/api/auth/test_authorization.py"
+_NON_INTERFERENCE: Final = "tests/api/auth/test_non_interference.py"
+_COST_TEST: Final = (
+    f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
+)
+_LEADER_COUNTS_ALL: Final = Edit(Quota.bytes_of, "entries = _without_denied(entries, auth)", "pass")
 
 MUTANTS: Final = (
     Mutant(
         "applies writes without authorizing them",
         Edit(Executor.apply, "yield from self._auth.authorize(entry)", "pass"),
         test=f"{_PARTITION_TEST}[permission]",
+    ),
+    Mutant(
+        "makes room for a write before it is authorized",
+        Edit(KvService._execute, "await self.authorize(request, context)", "pass"),
+        _LEADER_COUNTS_ALL,
+        test=f"{_NON_INTERFERENCE}::test_others_see_no_trace_of_denied_calls_near_a_quota[default]",
+    ),
+    Mutant(
+        "counts a forwarded write against the quota although it will be denied",
+        _LEADER_COUNTS_ALL,
+        test="tests/replica/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-False]",
+    ),
+    Mutant(
+        "compacts for a forwarded write although it will be denied",
+        _LEADER_COUNTS_ALL,
+        test="tests/replica/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-True]",
+    ),
+    Mutant(
+        "measures a write before it is authorized",
+        Edit(KvService._execute, "await self.authorize(request, context)", "pass"),
+        test=_COST_TEST,
+    ),
+    Mutant(
+        "batches calls before they are authorized",
+        Edit(Batch._parse_and_route, "permits is None or permits(call.request) is True", "True"),
+        test=_COST_TEST,
+    ),
+    Mutant(
+        "proposes a forbidden write of a session as it is",
+        Edit(SessionStream._admit, "entry.delete_range.CopyFrom(_STAND_IN)", "pass"),
+        test=f"{_API_TESTS}::test_forbidden_write_of_a_session_brings_no_data_into_the_log",
+    ),
+    Mutant(
+        "denies a write of a session on stale permissions",
+        Edit(SessionStream._submit_writes, "await self._catch_up()", "pass"),
+        test="tests/api/auth/test_stale_permissions.py::test_node_catches_up_before_it_denies_a_pipelined_request[put]",
+    ),
+    Mutant(
+        "does not audit a denial if the client hangs up",
+        Edit(Service._authorize_or_catch_up_and_retry, "context.audit_denial(denial)", "pass"),
+        test=f"{_NON_INTERFERENCE}::test_denied_call_is_audited_although_its_client_hangs_up",
     ),
     Mutant(
         "keeps logins valid after a password change",

@@ -8,6 +8,7 @@ service, so `leader_key` is the waiter's own key, and `rev` is that key's create
 
 from typing import Final
 
+from kvstore.api import concurrency
 from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.leases import LeaseManager, Renewals
@@ -183,7 +184,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "creates a lock key without its lease", Edit(WaitQueues._enqueue, "value=value, lease=lease", "value=value")
+        "creates a lock key without its lease", Edit(concurrency._queue_put, "value=value, lease=lease", "value=value")
     ),
     Mutant(
         # A call is abandoned when its client stops waiting. Version 1 means that its put created the key.

@@ -16,8 +16,10 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.paxos.messages import Accepted
+from kvstore.replica.config import HistoryRetention
 from kvstore.state.results import PutBatchResult, Rejection
 from tests.replica.cluster import Cluster, put
+from tests.state.accounts import enable_auth
 
 NO_SPACE = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 QUOTA_BYTES = 2_000_000
@@ -131,3 +133,29 @@ def test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm()
     assert leader.store.alarms.all()
     assert cluster.write(follower, put("k", "value")) != NO_SPACE
     assert follower.value("k") == "value"
+
+
+@pytest.mark.parametrize("yields_to_quota", [False, True])
+@pytest.mark.parametrize(
+    "denied",
+    [
+        Entry(put=PutRequest(key=b"b/1", ignore_value=True)),
+        Entry(put_batch={"keys": [b"a/1", b"b/1"], "values": [b"", LARGE.encode()]}),
+    ],
+    ids=["put", "put batch"],
+)
+def test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied(denied: Entry, yields_to_quota: bool) -> None:
+    """A follower that has yet to learn of a revocation forwards such a write."""
+    cluster = Cluster(quota_bytes=2_400_000, history=HistoryRetention(seconds=3600, yields_to_quota=yields_to_quota))
+    leader, _, _ = cluster.elect_and_put_via_each_member()
+    for entry in (put("b/1", LARGE), *enable_auth()):
+        cluster.write(leader, entry)
+    alice, bob = (leader.store.auth.users[name].id for name in ("alice", "bob"))
+    for entry, credential in ((denied, alice), (put("b/2", "x"), bob)):
+        (sent := Entry()).CopyFrom(entry)
+        sent.credential = credential
+        leader.replica.writes.add(sent)
+        for _ in range(2):  # it is proposed and synced, but no vote arrives
+            cluster.run_loop_iteration(leader.node_id)
+    cluster.run(1.0)
+    assert (leader.value("b/2"), leader.store.compacted_revision, leader.store.alarms.all()) == ("x", 0, [])

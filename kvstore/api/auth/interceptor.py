@@ -1,13 +1,13 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
 It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
-which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked later, against
-the very state that a request reads or changes.
+which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked by
+`Service.authorize` before a handler looks at any data, and again against the very state that it reads or changes.
 
 It also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -76,6 +76,7 @@ class AuthInterceptor(Service):
         if not self._backend.store.auth.is_enabled:  # the handler's own check covers a node that lags behind
             context.account.log_in("")
             return
+        context.audit = partial(self._record, method)
         try:
             await self._enforce_policy(Policy.USER if method.policy is Policy.ROOT else method.policy, context)
         except ApiError as error:
@@ -85,6 +86,18 @@ class AuthInterceptor(Service):
                 self._record(method, context, error.message)
             raise
         self._log_in(context)
+
+    def permission_check(self, context: Context) -> Callable[[Any], bool | None] | None:
+        """Return a test of whether the local state permits a request, or None if it permits the caller everything."""
+        auth = self._backend.store.auth
+        if not auth.is_enabled:
+            return None
+        with suppress(AccessDenied):
+            if not context.credential:
+                self._identify(Policy.USER, find_token(context), context)
+            if auth.permissions(context.credential).is_root:
+                return None
+        return partial(auth.permits, context.credential)
 
     def _log_in(self, context: Context) -> None:
         if not self._backend.store.auth.is_enabled:
@@ -99,6 +112,7 @@ class AuthInterceptor(Service):
         if type(request) is rpc.AlarmRequest and request.action != rpc.AlarmRequest.GET:
             policy = Policy.ROOT
         is_audited = False
+        context.audit = partial(self._record, method, request=request)
         try:
             await self._enforce_policy(policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
@@ -135,14 +149,12 @@ class AuthInterceptor(Service):
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None
         needs_root = method.policy is Policy.ROOT
+        context.audit = partial(self._record, method)
         try:
             await self._enforce_policy(method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
             await self._check_leader_and_cluster_id(context)
-            # The handler calls `audit_denial` to log a request that it denies without ending the stream. It gets a copy
-            # of the context, because one that referred to itself would keep the connection's buffers alive.
-            context = replace(context, audit_denial=partial(self._record, method, context))
             responses = method.stream_handler(self._while_authenticated(requests, context), context)
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:
@@ -181,18 +193,14 @@ class AuthInterceptor(Service):
         token, context.policy = find_token(context), policy
         try:
             self._identify(policy, token, context)
-            # While auth is off, `_identify` treats an unknown token as anonymous. Such a token is checked again below,
-            # because auth may have been enabled by a log entry that this node has not applied yet.
-            if context.credential or not token:
-                return
         except AccessDenied:
             pass
-        # This node may be lagging, so it catches up with the leader before it rejects a caller. A token includes the
-        # log position at which it was issued, which shows whether this node has yet to reach that position.
-        if self._tokens.is_newer_than_local_state(token):
-            # Fail early if the call's metadata requires a leader and there is none, or if it names another cluster.
-            await self._check_leader_and_cluster_id(context)
-            await self._with_deadline(self._backend.wait_for_read_index(), context)
+        else:
+            # While auth is off, `_identify` treats an unknown token as anonymous. A token includes the log position at
+            # which it was issued, which shows whether auth may have been enabled by an entry that this node lacks.
+            if context.credential or not token or not self._tokens.is_newer_than_local_state(token):
+                return
+            await self._catch_up(context)
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:

@@ -107,13 +107,11 @@ class AuthService(Service):
 
     async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
         """Return a user's roles, to root or to that user."""
-
-        def describe(auth: Auth) -> rpc.AuthUserGetResponse:
-            if (caller := auth.user_with_credential(context.credential)) is None or caller.name != request.name:
-                auth.check_root(context.credential)
-            return rpc.AuthUserGetResponse(roles=auth.user(request.name).roles)
-
-        return await self._query(describe, context)
+        return await self._query(
+            lambda auth: rpc.AuthUserGetResponse(roles=auth.user(request.name).roles),
+            context,
+            is_own=lambda caller: caller.name == request.name,
+        )
 
     async def user_list(self, _request: rpc.AuthUserListRequest, context: Context) -> rpc.AuthUserListResponse:
         """List the users by name."""
@@ -123,24 +121,39 @@ class AuthService(Service):
         """Return a role's permissions, to root or to a user that has the role."""
 
         def describe(auth: Auth) -> rpc.AuthRoleGetResponse:
-            if (caller := auth.user_with_credential(context.credential)) is None or request.role not in caller.roles:
-                auth.check_root(context.credential)
             grants = auth.role(request.role)
             response = rpc.AuthRoleGetResponse()
             for key, range_end, kind in [ROOT_GRANT] if request.role == ROOT else grants:
                 response.perm.add(key=key, range_end=range_end, permType=kind)
             return response
 
-        return await self._query(describe, context)
+        return await self._query(describe, context, is_own=lambda caller: request.role in caller.roles)
 
     async def role_list(self, _request: rpc.AuthRoleListRequest, context: Context) -> rpc.AuthRoleListResponse:
         """List the roles by name."""
         return await self._query(lambda auth: rpc.AuthRoleListResponse(roles=sorted(auth.roles)), context)
 
-    async def _query(self, describe: Callable[[Auth], ResponseT], context: Context) -> ResponseT:
-        """Answer with a linearizable read of the users and roles."""
+    async def _query(
+        self,
+        describe: Callable[[Auth], ResponseT],
+        context: Context,
+        *,
+        is_own: Callable[[User], bool] = lambda _caller: False,
+    ) -> ResponseT:
+        """Answer with a linearizable read of the users and roles, to root or to a caller for whom `is_own` holds."""
+
+        def check() -> None:
+            auth = self._backend.store.auth
+            if (caller := auth.user_with_credential(context.credential)) is None or not is_own(caller):
+                auth.check_root(context.credential)
+
+        def build() -> ResponseT:
+            check()
+            return describe(self._backend.store.auth)
+
+        await self._authorize_or_catch_up_and_retry(check, context)
         await self.wait_for_read_index(context)
-        return await self._build_response(lambda: describe(self._backend.store.auth), context)
+        return await self._build_response(build, context)
 
 
 def _check_size(request: Message) -> None:

@@ -6,7 +6,7 @@ batched across the connections of a caller. A cancelled call may still be execut
 """
 
 import asyncio
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final, Protocol
@@ -155,6 +155,8 @@ class Batch:
         self._calls.clear()
         # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
         plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(self._method.request_class.DESCRIPTOR) else -1
+        authenticator = self._method.authenticator if self._method.batch_handler is not None else None
+        permits = None if authenticator is None else authenticator.permission_check(self._context)
         postponed: dict[Account, Batch] = {}
         remaining = iter(arrived)
         for call in remaining:
@@ -170,7 +172,7 @@ class Batch:
                     break
             else:
                 is_plain = len(call.message) <= plain_bytes_max and type(call.message) is bytes
-                is_accepted = self._parse_and_route(call, is_plain=is_plain, is_alone=len(arrived) == 1)
+                is_accepted = self._parse_and_route(call, permits, is_plain=is_plain, is_alone=len(arrived) == 1)
                 was_cheap = is_plain and is_accepted
                 if not was_cheap and account.is_slice_over():
                     break
@@ -193,7 +195,9 @@ class Batch:
             postponed[payer] = Batch(self._dispatcher, self._method, self.headers, context)
         postponed[payer].add(call)
 
-    def _parse_and_route(self, call: Call, *, is_plain: bool, is_alone: bool) -> bool:
+    def _parse_and_route(
+        self, call: Call, permits: Callable[[Any], bool | None] | None, *, is_plain: bool, is_alone: bool
+    ) -> bool:
         """Parse a call or answer it with an error, and return whether the batch handler accepts it.
 
         Any other request needs a task to itself, in the account of its connection.
@@ -206,7 +210,12 @@ class Batch:
             else:
                 size = self._parse_and_charge(call)
             fits = size <= self._dispatcher.request_bytes_max and (is_plain or self._has_space(size))
-            is_accepted = fits and method.batch_handler is not None and method.batch_handler.accepts(call.request)
+            is_accepted = (
+                fits
+                and method.batch_handler is not None
+                and (permits is None or permits(call.request) is True)  # first, because `accepts` looks at stored data
+                and method.batch_handler.accepts(call.request)
+            )
         except Exception as error:
             self._fail([call], malformed(error) if isinstance(error, DecodeError) else error)
             return False

@@ -172,6 +172,9 @@ class _Refusal(NamedTuple):
     async def authenticate(self, method: Method, context: Context) -> None:
         self.reject(method, context)
 
+    def permission_check(self, context: Context) -> None:
+        pass
+
 
 class Frontend:
     """Serves the API to clients. Create it on the event loop that will run it.

@@ -23,6 +23,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX, ResponseBuffer
+from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.results import Rejection
@@ -110,7 +111,7 @@ class SessionReads:
             raise
 
     async def _serve_batch(self, batch: ClientBatch, context: Context, measurements: BatchMeasurements) -> None:
-        """Serve serializable ranges immediately, and all other reads after one shared ReadIndex request."""
+        """Serve permitted serializable ranges immediately, and all other reads after one shared ReadIndex request."""
         gets, range_measurement = batch.gets, measurements["range"]
         range_measurement.add(len(gets.read_ids))
         linearizable = []
@@ -118,7 +119,7 @@ class SessionReads:
             kind = read.WhichOneof("request")
             measurement = measurements[kind]
             measurement.add(1)
-            if kind == "range" and read.range.serializable:
+            if kind == "range" and read.range.serializable and self._permits(read.range):
                 await self._serve_read(read, measurement)
             else:
                 linearizable.append((read, measurement))
@@ -127,6 +128,12 @@ class SessionReads:
         try:
             with self._leader_monitor.fail_if_leaderless():
                 await self._service.wait_for_read_index(context)
+        except asyncio.CancelledError:  # a client must not avoid the record by hanging up
+            may_get = not gets.keys or self._backend.store.auth.may_get(self._context.credential, gets.keys)
+            requests = (read.txn if read.HasField("txn") else read.range for read, _ in linearizable)
+            if not (may_get and all(map(self._permits, requests))):
+                self._context.audit_denial(PermissionDenied.message)
+            raise
         except ApiError as error:
             rejection = Rejection(error.code, error.message)
             await self._buffer.wait_for_read_capacity()
@@ -138,6 +145,9 @@ class SessionReads:
         for read, measurement in linearizable:
             await self._serve_read(read, measurement)
 
+    def _permits(self, request: Message) -> bool:
+        return self._backend.store.auth.permits(self._context.credential, request) is not False
+
     async def _serve_gets(self, gets: Gets, measurement: Measurement) -> None:
         read_ids, keys, buffer = gets.read_ids[:], gets.keys[:], self._buffer
         account = self._context.account
@@ -146,7 +156,7 @@ class SessionReads:
                 await asyncio.sleep(0)
             await buffer.wait_for_read_capacity()
             if is_under_pressure := account.scheduler.is_under_pressure:
-                await self._service.wait_to_get(keys[0], account)
+                await self._service.wait_to_get(keys[0], self._context)
             size_max = SMALL_COMMAND_BYTES if is_under_pressure else UNSENT_READ_BYTES_MAX
             results = buffer.batch.get_results
             served = failed = size = 0

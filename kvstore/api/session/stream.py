@@ -1,7 +1,8 @@
 """One session stream, kvclient's RPC for pipelined requests: validation, submission of writes and flow control.
 
-Writes are authorized after deduplication, so a retry gets the result of the first attempt even if access was revoked
-since.
+A forbidden write may be a retry, which must get the result of its first attempt even if access was revoked since. Only
+the log can tell, because that attempt may still be on its way. The write is therefore replaced with `_STAND_IN`, which
+gets the cached result if there is one, and is otherwise denied in its place.
 
 A client that exceeds the in-flight limits loses its stream. While the replica is overloaded, the stream stops reading
 and HTTP/2 flow control blocks the client.
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import DeleteRangeRequest
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 from kvproto.status import Code
 
@@ -23,9 +25,11 @@ from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
+from kvstore.api.pacing import run_in_slices
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import WINDOW_UNITS, Holding, Ticket, write_units
+from kvstore.state.auth import AccessDenied, PermissionDenied
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.limits import RESPONSE_BYTES_MAX
 from kvstore.state.put_batch import count_requests, split_entry, split_result
@@ -40,6 +44,8 @@ _READING_COMMANDS: Final = ("txn", "delete_range", "put")
 _SUBMIT_UNITS: Final = 128  # a large batch enters the write window in parts of this size
 _COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lease_revoke")
 _SEQUENCE_LIMIT: Final = 2**63
+_STAND_IN: Final = DeleteRangeRequest()
+"""Costs nothing and never writes: no role can permit the empty key, and it is invalid even for root."""
 
 
 class SessionStream:
@@ -130,6 +136,8 @@ class SessionStream:
         self._tickets.clear()
         self._holding.set(0)
         for pending in self._pending.values():
+            if not pending.is_permitted:  # a client must not avoid the record by hanging up
+                self._context.audit_denial(PermissionDenied.message)
             pending.measurement.end(pending.requests, Code.CANCELLED)
 
     def reject_unproposed_writes(self) -> None:
@@ -181,12 +189,22 @@ class SessionStream:
         account, acknowledged_below = self._context.account, batch.acknowledged_below
         entries: list[Entry] = []
         request_units = read_units = 0
+        has_caught_up = False
         for entry in batch.entries:
             self._check_protocol(entry)
+            is_permitted = not self._backend.store.auth.is_enabled or await self._permits(entry)
+            if not (is_permitted or has_caught_up):  # one read index serves all that arrived before it
+                await self._catch_up()
+                has_caught_up, is_permitted = True, await self._permits(entry)
             # The size limit applies to each put, and not to the batch in which the client happened to send it.
             is_oversized = entry.put_batch.ByteSize() > self._backend.limits.request_bytes_max
-            for part in split_entry(entry) if is_oversized else (entry,):
-                units = await self._admit(part, measurements, may_be_retry=part.sequence < first_new_sequence)
+            for part in split_entry(entry) if is_oversized or not is_permitted else (entry,):
+                units = await self._admit(
+                    part,
+                    measurements,
+                    is_permitted=is_permitted or (part is not entry and await self._permits(part)),
+                    may_be_retry=part.sequence < first_new_sequence,
+                )
                 if units is not None:
                     entries.append(part)
                     request_units += units[0]
@@ -199,6 +217,27 @@ class SessionStream:
                 await asyncio.sleep(0)
         if entries:
             await self._submit(entries, request_units, read_units, acknowledged_below)
+
+    async def _permits(self, entry: Entry) -> bool:
+        """Return whether the local state permits all writes of an entry."""
+        store, credential = self._backend.store, self._context.credential
+        request = getattr(entry, entry.WhichOneof("command") or "")
+        if (is_permitted := store.auth.permits(credential, request)) is not None:
+            return is_permitted
+        try:
+            await run_in_slices(store.authorize_in_steps(credential, request), self._context.account)
+        except AccessDenied:
+            return False
+        return True
+
+    async def _catch_up(self) -> None:
+        """Learn of new permissions, or raise `ApiError`, which ends the stream and sends the client elsewhere."""
+        try:
+            with self._leader_monitor.fail_if_leaderless():
+                await self._service.wait_for_read_index(Context())
+        except BaseException:
+            self._context.audit_denial(PermissionDenied.message)
+            raise
 
     async def _submit(self, entries: list[Entry], request_units: int, read_units: int, acknowledged_below: int) -> None:
         self._count_writes()
@@ -235,7 +274,7 @@ class SessionStream:
         raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session} {problem}")
 
     async def _admit(
-        self, entry: Entry, measurements: BatchMeasurements, *, may_be_retry: bool
+        self, entry: Entry, measurements: BatchMeasurements, *, is_permitted: bool, may_be_retry: bool
     ) -> tuple[int, int] | None:
         """Return what the entry and what the values that it reads count towards the write window.
 
@@ -246,14 +285,17 @@ class SessionStream:
         command, requests, size = entry.WhichOneof("command"), count_requests(entry), entry.ByteSize()
         request, measurement = getattr(entry, command or ""), measurements[command]
         self._check_in_flight_limits(requests, size)
-        self._pending[entry.sequence] = _PendingWrite(requests, size, measurement)
+        self._pending[entry.sequence] = _PendingWrite(requests, size, measurement, is_permitted)
         self._writes_in_flight += requests
         self._write_bytes_in_flight += size
         measurement.add(requests)
         read_units = 0
         try:
             self._service.check_write(request, may_be_retry=may_be_retry)
-            if command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
+            if not is_permitted:
+                entry.delete_range.CopyFrom(_STAND_IN)
+                size = 0
+            elif command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
                 read_units = await self._measure(request, may_be_retry=may_be_retry)
         except RequestRejected as error:
             self.on_results([(entry.sequence, Rejection.from_error(error))])
@@ -299,6 +341,7 @@ class _PendingWrite(NamedTuple):
     requests: int
     size: int
     measurement: Measurement
+    is_permitted: bool
 
     def record(self, result: Result) -> None:
         """Count the entry's requests by their outcome."""

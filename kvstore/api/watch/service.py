@@ -90,10 +90,7 @@ class WatchService(Service):
     async def may_watch(self, request: WatchCreateRequest, context: Context) -> bool:
         """Return whether the caller may read the watched range. Raise `ApiError` if its login is no longer valid."""
         try:
-            # A denied check is repeated once this node has caught up, because the permission may be very recent.
-            await self._authorize_or_catch_up_and_retry(
-                lambda: self._backend.store.auth.check(context.credential, request), context
-            )
+            await self.authorize(request, context)
         except ApiError as error:
             if error.code is not Code.PERMISSION_DENIED:
                 raise

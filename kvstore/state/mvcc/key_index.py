@@ -12,7 +12,7 @@ Counting live keys and finding a page of them therefore take O(log n), however m
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, groupby, islice, repeat
+from itertools import accumulate, islice, repeat
 from typing import Final
 
 from sortedcontainers import SortedList
@@ -182,9 +182,14 @@ class KeyIndex:
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
 
     def lease_ids(self) -> Iterator[int]:
-        """Yield the id of each lease that has keys."""
-        for packed, _ in groupby(entry[: len(_ZERO)] for entry in self._leased):
-            yield int.from_bytes(packed, signed=True)
+        """Yield the id of each lease that has keys. The index may change between two of them."""
+        start = b""
+        while (entry := next(self._leased.irange(start), None)) is not None:
+            packed = entry[: len(_ZERO)]
+            yield (lease_id := int.from_bytes(packed, signed=True))
+            if lease_id == -1:  # the highest prefix
+                return
+            start = (int.from_bytes(packed) + 1).to_bytes(len(_ZERO))
 
     def __eq__(self, other: object) -> bool:
         names = ("memory_bytes", "_shards", "_live", "_deleted", "_leased")

@@ -128,6 +128,29 @@ async def test_write_is_applied_once_across_a_new_login(change):
             assert (await exchange(stream, session_put(sequence, b"a/1"))).put_revisions == [sequence + 1]
 
 
+async def test_retry_keeps_its_first_answer_when_permissions_change():
+    async with secured_node() as node:
+        stream, _ = await open_session(node, "alice")
+
+        async def answers() -> dict[int, int | str]:
+            puts = {"keys": [b"a/1", b"b/1", b"a/2"], "values": [b"value"] * 3}
+            batch = await exchange(stream, ClientBatch(entries=[Entry(session=1, sequence=1, put_batch=puts)]))
+            revisions = dict(zip(batch.put_sequences, batch.put_revisions, strict=True))
+            return revisions | {write.sequence: write.error.message for write in batch.writes}
+
+        assert await answers() == {1: 2, 2: DENIED, 3: 3}
+        node.apply_all([REVOCATIONS["permission"][0], permit("alice", "WRITE", b"b/1")])
+        assert await answers() == {1: 2, 2: DENIED, 3: 3}
+        assert node.store.revision == 3
+
+
+async def test_forbidden_write_of_a_session_brings_no_data_into_the_log():
+    async with secured_node() as node:
+        stream, _ = await open_session(node, "alice")
+        await exchange(stream, ClientBatch(entries=[Entry(session=1, sequence=1, put=put(b"b/1", bytes(10_000)))]))
+        assert node.proposed[-1].ByteSize() < 20
+
+
 async def test_watch_cannot_reach_beyond_its_permission():
     async with secured_node() as node:
         node.unapplied_entries.append(permit("bob", "READ", b"k"))
@@ -230,4 +253,4 @@ async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
             return node.read_index_requests > before
 
         assert [await consults_leader("bob", guess) for guess in (b"a", b"z")] == [False, True]
-        assert [await consults_leader("alice", guess) for guess in (b"a", b"z")] == [False, False]
+        assert [await consults_leader("alice", guess) for guess in (b"a", b"z")] == [True, True]

@@ -1,4 +1,4 @@
-"""Calls every RPC at a node that has yet to apply a revocation, which it does only if the call waits for a read index.
+"""Calls every RPC at a node that has yet to apply a revocation or a grant, which it does if it waits for a read index.
 
 A new RPC fails these tests until it is known to wait, or is listed here.
 """
@@ -26,13 +26,14 @@ READS = {name: fields for name, fields in REQUESTS.items() if name not in {*WRIT
     "MemberUpdate": {"ID": 1, "peerURLs": ["http://host:1"]},
     **{name: {"ID": 1} for name in ("MemberRemove", "MemberPromote")},
 }
+GAIN_ROOT = auth_entry(user_grant_role={"user": "nobody", "role": "root"})
 LOSE_ROOT = auth_entry(user_revoke_role={"name": "nobody", "role": "root"})
 LOSE_LOGIN = auth_entry(user_delete={"name": "nobody"})
 
 
 def make_root(node: SecuredNode) -> None:
     store_secret(node)
-    node.apply(auth_entry(user_grant_role={"user": "nobody", "role": "root"}))
+    node.apply(GAIN_ROOT)
 
 
 @pytest.mark.parametrize("name", READS)
@@ -44,7 +45,7 @@ async def test_read_is_authorized_after_its_read_index(name):
         assert await node.outcome("nobody", name, **READS[name]) == ("ok" if needs_no_role else DENIED)
         assert not node.unapplied_entries
 
-        node.apply(auth_entry(user_grant_role={"user": "nobody", "role": "root"}))
+        node.apply(GAIN_ROOT)
         node.unapplied_entries.append(LOSE_LOGIN)
         assert await node.outcome("nobody", name, **READS[name]) == INVALID_TOKEN
 
@@ -67,6 +68,49 @@ async def test_pipelined_read_is_authorized_after_its_read_index(reads):
         node.unapplied_entries.append(LOSE_ROOT)
         await stream.write(ClientBatch(**reads))
         assert [read.error.message for read in (await stream.read()).reads] == [DENIED]
+        stream.cancel()
+
+
+@pytest.mark.parametrize(
+    ("name", "fields"),
+    [
+        *REQUESTS.items(),
+        ("Range", KEY | {"serializable": True}),
+        ("Txn", {"success": [{"request_range": KEY | {"serializable": True}}]}),
+        ("Txn", {"failure": [{"request_txn": {"success": [{"request_put": KEY}]}}]}),
+        ("StampList", {"changes": [KEY], "serializable": True}),
+    ],
+)
+async def test_node_catches_up_before_it_denies_and_says_so_if_it_cannot(name, fields):
+    async with secured_node() as node:
+        store_secret(node)
+        if name not in ANY_USER:
+            node.lose_quorum()
+            node.change_leadership(has_leader=False)
+            assert await node.outcome("nobody", name, **fields) == "etcdserver: no leader"
+            node.regain_quorum()
+            node.change_leadership(has_leader=True)
+        node.unapplied_entries.append(GAIN_ROOT)
+        assert await node.outcome("nobody", name, **fields) != DENIED
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        {"reads": [{"range": KEY | {"serializable": True}}]},
+        {"entries": [{"session": 1, "sequence": 1, "put": KEY}]},
+        {"entries": [{"session": 1, "sequence": 1, "put_batch": {"keys": [b"a", b"b"], "values": [b"", b""]}}]},
+    ],
+    ids=["range", "put", "put batch"],
+)
+async def test_node_catches_up_before_it_denies_a_pipelined_request(requests):
+    async with secured_node() as node:
+        stream = node.stream("nobody", "Stream")
+        await stream.write(ClientBatch(open={}))
+        await stream.read()
+        node.unapplied_entries.append(GAIN_ROOT)
+        await stream.write(ClientBatch(**requests))
+        assert DENIED not in str(await stream.read())
         stream.cancel()
 
 

@@ -14,7 +14,7 @@ from kvproto.session_pb2 import Read
 
 from kvstore.api import Context, all_methods, base, pacing
 from kvstore.api.base import Deadlines
-from kvstore.api.concurrency import watch_events
+from kvstore.api.concurrency import _watch_events
 from kvstore.api.errors import ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
@@ -90,7 +90,7 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
     monkeypatch.setattr(base, "NO_LEADER_DELAY_S", 0)  # how long sessions wait for a leader; must not apply here
     replica, context = FakeReplica(), Context(metadata=REQUIRE_LEADER)
     watches, creates = WatchService(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
-    streams = [watch_events(watches, creates, context) for _ in range(2)]
+    streams = [_watch_events(watches, creates, context) for _ in range(2)]
     old_watch = await start_task(anext(streams[0]))
     replica.election_grace_s = 600
     replica.change_leadership(has_leader=False)

@@ -63,6 +63,11 @@ class AcceptorLog(ABC):
         """Sequence number of the last durable record; 0 in a new log."""
         return self._synced_sequence
 
+    @property
+    def slot_range(self) -> tuple[Slot, Slot]:
+        """The start of the log, and one past its highest recorded slot."""
+        return self._index.truncated_prefix.first_slot, self._index.slots.end
+
     def append(self, write: LogWrite, *, sync: bool = True) -> None:
         """Append the records atomically.
 

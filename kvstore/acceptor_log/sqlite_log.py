@@ -127,11 +127,6 @@ class SqliteAcceptorLog(AcceptorLog):
         self._is_syncing = False  # another thread's statement would wait for a checkpoint, or make it fail
         self._failure: str | None = None
 
-    @property
-    def slot_range(self) -> tuple[Slot, Slot]:
-        """The start of the log, and one past its highest recorded slot."""
-        return self._index.truncated_prefix.first_slot, self._index.slots.end
-
     def sync(self) -> None:
         """Sync the WAL, and copy it into the database if it has grown long."""
         self._is_syncing = True

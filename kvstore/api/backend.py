@@ -100,6 +100,8 @@ class Backend(StateBackend, Protocol):
     """The node operations that handlers use. Coroutines raise `ApiError`; callers must apply their own deadline."""
 
     limits: NodeLimits
+    has_caught_up: bool
+    """Whether `wait_for_read_index` has succeeded since the node started."""
 
     async def write(self, entry: Entry) -> Message:
         """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.

@@ -370,6 +370,14 @@ class Service:
         except TimedOut:
             raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
 
+    def may_read_stale(self, context: Context) -> bool:
+        """Return whether a serializable read may skip `wait_for_read_index`.
+
+        A crash can leave the state older than one that this node has served, so after each start, reads wait until
+        it has caught up once, as in etcd. The node's own probes need not, since they return no data.
+        """
+        return self._backend.has_caught_up or context.credential == INTERNAL_CREDENTIAL
+
     async def wait_for_read_index(self, context: Context) -> None:
         """Wait until a local read is linearizable, and authorize the call against that state (Default deny).
 

@@ -71,6 +71,7 @@ class ClientRequests:
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.failed_writes = 0
+        self.has_caught_up = False
         self.has_work = False  # whether input has arrived since the node loop last cleared this
         self._wakeup: asyncio.Future[None] | None = None  # what the node loop waits for, while it does
         self._writes: _PendingRequests[Result] = _PendingRequests()
@@ -162,6 +163,7 @@ class ClientRequests:
             ApiError: If the node has found its state corrupt and therefore serves no clients.
         """
         await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
+        self.has_caught_up = True
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         """Renew leases and return the TTLs in seconds of at least one of them, or -1 if it does not exist."""

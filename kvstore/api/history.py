@@ -31,7 +31,7 @@ class HistoryService(Service):
             raise ApiError(Code.INVALID_ARGUMENT, message)
         for change in request.changes:
             await self.authorize(RangeRequest(key=change.key), context)
-        if not request.serializable:
+        if not (request.serializable and self.may_read_stale(context)):
             await self.wait_for_read_index(context)
         return await self.pacer.run(lambda: self._list_stamps(request, context), context.account)
 

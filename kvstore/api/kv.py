@@ -129,7 +129,7 @@ class KvService(Service):
     async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
         check_range(request)
         await self.authorize(request, context)
-        if not request.serializable:
+        if not (request.serializable and self.may_read_stale(context)):
             await self.wait_for_read_index(context)
         return await self.read(read, request, context)
 
@@ -151,7 +151,7 @@ class KvService(Service):
             await asyncio.sleep(0)
         await self.authorize(request, context)
         if type(request) is TxnRequest and txn_is_readonly(request):
-            if not _is_serializable(request):
+            if not (_is_serializable(request) and self.may_read_stale(context)):
                 await self.wait_for_read_index(context)
             return cast("ResponseT", self._fill_header(await self.read(self.read_txn_in_steps, request, context)))
         read_units = await self.reject_if_too_expensive(request, context)

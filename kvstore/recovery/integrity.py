@@ -18,8 +18,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import open_state_read_only
+from kvstore.paxos.effects import Status
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Slot
 from kvstore.state.database.verification import Verification
@@ -83,27 +83,27 @@ async def verify_state(
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
 
 
-async def scrub(log: SqliteAcceptorLog, read_decided: ReadDecided) -> None:
-    """Verify the log and the state database next to it periodically, until cancelled.
+async def scrub(state_db: Path, read_decided: ReadDecided, status: Callable[[], Status]) -> None:
+    """Verify the state database and the decided slots of the log periodically, until cancelled.
 
     Args:
-        read_decided: Does what `log.read_decided(start, end, bytes_max)` does, at a moment when the log is not syncing.
+        read_decided: Reads the log, given a start, an end and a limit in bytes.
+        status: Says which slots the log has.
 
     Raises:
         StateCorrupt: If the state database is corrupt.
         StorageError: If the log is corrupt or unreadable.
     """
     while True:
-        await verify_state(log.directory.state, cpu_share=_SCRUB_CPU_SHARE, rows_per_step=_SCRUB_ROWS_PER_STEP)
-        await _verify_log(log, read_decided)
+        await verify_state(state_db, cpu_share=_SCRUB_CPU_SHARE, rows_per_step=_SCRUB_ROWS_PER_STEP)
+        await _verify_log(read_decided, status)
         await asyncio.sleep(_SCRUB_INTERVAL_S)
 
 
-async def _verify_log(log: SqliteAcceptorLog, read_decided: ReadDecided) -> None:
-    start, end = log.slot_range
-    while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
-        # Reading verifies each record's checksum. The values are not used, so undecided slots may be read too.
-        entries = await read_decided(start, end, _LOG_READ_BYTES)
+async def _verify_log(read_decided: ReadDecided, status: Callable[[], Status]) -> None:
+    start, end = Slot(0), status().decided_end
+    while (start := max(start, status().first_slot)) < end:  # the log may be truncated meanwhile
+        entries = await read_decided(start, end, _LOG_READ_BYTES)  # which verifies each record's checksum
         start = Slot(entries[-1].slot + 1 if entries else start + 1)
         await asyncio.sleep(_LOG_READ_PAUSE_S)
 

@@ -7,6 +7,7 @@ server, the simulator and the tests all run the same recovery.
 
 import logging
 import sqlite3
+import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -35,12 +36,13 @@ from kvstore.acceptor_log.types import RecoveredLog
 from kvstore.before_1_0 import queue_steps
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
-from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload, Slot, Value
+from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, LearnRecord, LogWrite, RecoveredState
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, Value, WriteId
 from kvstore.recovery.integrity import check_pages, verify_rows
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.handover import campaign_delay_s
+from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.replica import Replica
 from kvstore.replica.stopwatch import Downtime
 from kvstore.state.apply import decode_batch
@@ -48,12 +50,14 @@ from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
 from kvstore.state.store import Store
+from kvstore.state.unlogged import Unlogged
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
 
 logger = logging.getLogger(__name__)
 
 _LOG_READ_BYTES: Final = 1 << 20
+_BALLOT: Final = struct.Struct("<QQ")  # precedes the value of an unlogged record
 # Marker files that make the next start replace a database.
 _CORRUPT_STATE_MARKER: Final = "state-corrupt"
 _LOG_ROLLBACK_MARKER: Final = "log-rolled-back"
@@ -260,7 +264,9 @@ def _load_store(
             store = Store(connection, timers=timers)
         if check is not None:
             check.result()
-        store.configurations()  # recovery needs these rows: find corruption while the state can still be replaced
+        # Recovery needs these rows. Find corruption in them while the state can still be replaced.
+        store.configurations()
+        store.unlogged_records()
         on_failure.pop_all()
     return connection, store
 
@@ -279,7 +285,7 @@ def recover_replica(
     """Build a replica from its acceptor log and its state.
 
     Args:
-        log: The open log of a bootstrapped cluster. It is truncated if it lacks slots that the state has applied.
+        log: The open log of a bootstrapped cluster. It gets the records that the state has carried for it.
         paxos_config: Consensus settings. The acceptor id and `reconfig_delay_slots` (how many slots later a decided
             configuration takes effect) are taken from the log.
         replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.
@@ -309,7 +315,7 @@ def recover_replica(
         first_slot=recovered.first_slot,
         decided_end=Slot(store.applied_end),
     )
-    return Replica(
+    replica = Replica(
         replace(replica_config, acceptor_id=log.acceptor_id, incarnation=identity.incarnation),
         make_paxos(
             replace(
@@ -329,6 +335,28 @@ def recover_replica(
         log_bytes=log.stats().bytes_on_disk,
         clock=clock,
         downtime=_find_downtime(log, durable, clock) if cluster.configuration.voters == (log.acceptor_id,) else None,
+    )
+    store.carry_unlogged(partial(_find_unlogged, replica.log_queue))
+    return replica
+
+
+def _find_unlogged(log_queue: LogQueue, new_slots: range) -> Unlogged:
+    records = log_queue.unsynced_records()
+    encoded = [
+        (slot, _BALLOT.pack(*record.ballot) + encode_value(record.value))
+        for slot, record in records.items()
+        if slot in new_slots
+    ]
+    return Unlogged(min(records, default=new_slots.stop), encoded)
+
+
+def missing_records(log: AcceptorLog, store: Store) -> tuple[LearnRecord, ...]:
+    """Return the records that the state has carried and the log lacks. They are learned, as no vote was ever sent."""
+    first_slot, _ = log.slot_range
+    return tuple(
+        LearnRecord(Slot(slot), Ballot._make(_BALLOT.unpack_from(record)), decode_value(record[_BALLOT.size :]))
+        for slot, record in store.unlogged_records()
+        if slot >= first_slot and not log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)
     )
 
 
@@ -358,7 +386,7 @@ def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
 
 
 def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
-    """Truncate the log so that it holds the decided value of every applied slot that it covers.
+    """Make the log hold the decided value of every applied slot from its first slot on (Whole log).
 
     Returns:
         The log's promise and first slot, and its votes in the slots that are not applied yet.
@@ -367,6 +395,8 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
         SnapshotNeeded: If slots are missing between the state and the log.
         StateFormatError: If a slot that is still to be applied needs an earlier release.
     """
+    if missing := missing_records(log, store):
+        log.append(LogWrite(WriteId(0), missing))
     applied_end = Slot(store.applied_end)
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
@@ -378,7 +408,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     for slot, vote in sorted(recovered.accepted.items()):  # before any vote, so that the earlier release still starts
         if queue_steps.any_step_in(_batches_in([vote.value])):
             raise StateFormatError(queue_steps.refusal(slot, revision=store.revision))
-    # After a restore, the loss of the log or an upgrade, or after a crash while applied slots still waited for the log.
+    # Only after a restore, the loss of the log or an upgrade. A crash never shortens the log.
     if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`

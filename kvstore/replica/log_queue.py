@@ -1,20 +1,19 @@
-"""Group commit: the work that waits for the log while the log waits for the disk.
+"""The owner of a running node's acceptor log. Every write and every read waits here while the log waits for the disk.
 
 One sync runs at a time, outside the node's loop. Whatever comes up meanwhile stays in memory, and shares the next sync.
 The node goes on deciding and applying slots with its peers' votes, so a stalled disk holds up only its own promises
-and votes, until the queue is full.
+and votes, until the queue is full. `kvstore.state.unlogged` says how the applied slots survive a crash meanwhile.
 """
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from math import inf
 from typing import Final
 
 from kvstore.paxos.acceptor import size_of
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import LogWrite, PromiseRecord, Record
-from kvstore.paxos.effects import LogRead
-from kvstore.paxos.types import AcceptorId, Slot, WriteId
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
+from kvstore.paxos.types import Slot, WriteId
 from kvstore.replica.steps import AppendLog, MembershipChanged, ReadLog, Step, SyncLog, TruncateLog
 
 _RECORD_OVERHEAD_BYTES: Final = 1024
@@ -33,8 +32,9 @@ class LogQueue:
         self._bytes_max = bytes_max
         self._records: list[Record] = []
         self._records_bytes = 0
+        self._syncing_records: tuple[Record, ...] = ()
         self._queued_write_id = self._committed_write_id = WriteId(0)
-        self._reads: dict[AcceptorId, LogRead] = {}  # a peer that asks again has given up on its earlier request
+        self._reads: dict[Hashable, ReadLog] = {}
         self._first_slot: Slot | None = None
         self._configuration: ClusterConfiguration | None = None
         self.syncing_since = inf
@@ -47,9 +47,18 @@ class LogQueue:
             value_bytes = 0 if isinstance(record, PromiseRecord) else size_of(record.value)
             self._records_bytes += _RECORD_OVERHEAD_BYTES + value_bytes
 
-    def read(self, read: LogRead) -> None:
-        """Queue a lagging peer's request for decided slots."""
-        self._reads[read.requester] = read
+    def read(self, reader: Hashable, read: ReadLog) -> None:
+        """Queue a read of decided slots. A reader that asks again has given up on its earlier read."""
+        self._reads[reader] = read
+
+    def cancel_read(self, reader: Hashable) -> None:
+        """Forget the read of `reader`, if it is still queued."""
+        self._reads.pop(reader, None)
+
+    def unsynced_records(self) -> dict[Slot, AcceptRecord | LearnRecord]:
+        """Return the latest record of each slot that has one which is not on disk yet."""
+        records = (*self._syncing_records, *self._records)
+        return {record.slot: record for record in records if not isinstance(record, PromiseRecord)}
 
     def truncate(self, first_slot: Slot) -> None:
         """Queue the deletion of the slots below `first_slot`, which a durable state must contain."""
@@ -79,9 +88,10 @@ class LogQueue:
         if self._records:  # first, because the other steps may refer to these slots
             write = LogWrite(self._queued_write_id, tuple(self._records))
             self._records, self._records_bytes, self._committed_write_id = [], 0, write.write_id
+            self._syncing_records = write.records
             yield AppendLog(write)
         while self._reads:
-            yield ReadLog(self._reads.popitem()[1])
+            yield self._reads.popitem()[1]
         if self._first_slot is not None:
             first_slot, self._first_slot = self._first_slot, None
             yield TruncateLog(first_slot)
@@ -95,5 +105,5 @@ class LogQueue:
 
     def on_synced(self, now: float) -> None:
         """Release the promises and votes that the sync has made durable, but not those that were queued meanwhile."""
-        self.syncing_since = inf
+        self.syncing_since, self._syncing_records = inf, ()
         self._paxos.on_persisted(self._committed_write_id, now)

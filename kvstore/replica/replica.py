@@ -11,6 +11,7 @@ input. `Paxos` holds back the messages that depend on a sync, such as a follower
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 
 from kvproto.command_pb2 import Entry, Origin
@@ -64,6 +65,7 @@ from kvstore.replica.steps import (
     CheckpointState,
     FetchSnapshot,
     ReadAllowed,
+    ReadLog,
     ReportLeadership,
     Respond,
     Send,
@@ -93,7 +95,7 @@ class Replica:
     """One member of the cluster. The driver passes in events, calls `run_loop_iteration` and performs its steps.
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
-    pending. Writes use `writes` directly, and membership changes use `membership`.
+    pending. Writes use `writes` directly, membership changes `membership`, and reads of the log `log_queue`.
 
     Args:
         config: Limits and timeouts.
@@ -126,7 +128,7 @@ class Replica:
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
         self._responses = self.writes.responses  # of all kinds, for the next `Respond` step
         self._reads = LinearizableReads(config)
-        self._log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max)
+        self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max)
         self._checkpointing_since = inf
         self._maintenance = MaintenanceScheduler(
             config,
@@ -143,7 +145,7 @@ class Replica:
             quota,
             self.early_compactor,
             config=config,
-            log_queue=self._log_queue,
+            log_queue=self.log_queue,
             stopwatch=Stopwatch(paxos, store, downtime),
             stamp_time=self._stamp_time,
         )
@@ -176,7 +178,7 @@ class Replica:
             writes=self.writes,
             proposals=self._proposals,
             applier=self._applier,
-            log_queue=self._log_queue,
+            log_queue=self.log_queue,
             reads=self._reads,
             leases=self._leases,
             send=self._send,
@@ -202,7 +204,7 @@ class Replica:
                 # While backlogged, leave it to retransmission or catch-up to bring these slots again.
                 if not self.is_backlogged:
                     self._paxos.receive(sender, message, now)
-            case Prepare() if self._log_queue.is_full:
+            case Prepare() if self.log_queue.is_full:
                 pass  # the candidate asks again
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
@@ -255,21 +257,13 @@ class Replica:
 
     def on_log_synced(self, now: float) -> None:
         """Report that the sync of the last `SyncLog` step has ended."""
-        self.health.on_log_sync(now - self._log_queue.syncing_since, now)
-        self._log_queue.on_synced(now)
+        self.health.on_log_sync(now - self.log_queue.syncing_since, now)
+        self.log_queue.on_synced(now)
 
     def on_state_checkpointed(self, _now: float) -> None:
         """Report that the job of the last `CheckpointState` step has ended."""
         self._checkpointing_since = inf
         self._maintenance.end_checkpoint()
-
-    def write_log(self, now: float) -> Iterator[Step]:
-        """Yield the steps that have waited for the log, unless it is being synced. Each iteration calls this.
-
-        A driver that stops calls it once more, so that the log has every slot that the state has applied.
-        """
-        if self._log_queue.has_steps:
-            yield from self._log_queue.take_steps(now)
 
     @property
     def has_unapplied_slots(self) -> bool:
@@ -313,7 +307,7 @@ class Replica:
     @property
     def is_backlogged(self) -> bool:
         """Whether so many slots wait to be applied or logged that the replica accepts no further ones."""
-        return self._log_queue.is_full or (self._applier.is_full and self._corruption is None)
+        return self.log_queue.is_full or (self._applier.is_full and self._corruption is None)
 
     def link_up(self, acceptor_id: AcceptorId) -> None:
         """Report that a peer has become reachable."""
@@ -356,7 +350,8 @@ class Replica:
             if self._iteration.messages:
                 messages, self._iteration.messages = self._iteration.messages, []
                 yield Send(messages)
-            yield from self.write_log(now)
+            if self.log_queue.has_steps:
+                yield from self.log_queue.take_steps(now)
             if self._corruption is not None:
                 yield from self._finish_quarantined(self._corruption, now)
             else:
@@ -372,7 +367,7 @@ class Replica:
         self._handover.run(now)
         if self._corruption is not None:
             return
-        self.health.run(now, waiting_for_disk_since=min(self._log_queue.syncing_since, self._checkpointing_since))
+        self.health.run(now, waiting_for_disk_since=min(self.log_queue.syncing_since, self._checkpointing_since))
         if self._paxos.leadership_changed or self._is_replaying:
             return
         commands = self._maintenance.take_due_commands(now)  # a follower keeps the timers running too
@@ -404,8 +399,9 @@ class Replica:
         if results := self.membership.take_results():
             yield Respond(results)
         if (configuration := self.membership.take_new_configuration()) is not None:
-            self._log_queue.store_configuration(configuration)
-            yield from self.write_log(now)
+            self.log_queue.store_configuration(configuration)
+            if self.log_queue.has_steps:
+                yield from self.log_queue.take_steps(now)
 
     def _apply_and_respond(self, now: float) -> Iterator[Step]:
         iteration = self._iteration
@@ -449,10 +445,10 @@ class Replica:
         if needs_room or now >= maintenance.due_at:
             first_slot = maintenance.prepare_truncation()
             if first_slot is not None and first_slot > self._paxos.status().first_slot:
-                self._log_queue.truncate(first_slot)
+                self.log_queue.truncate(first_slot)
             maintenance.run_due(now, needs_room=needs_room)  # collects garbage and commits
         # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
-        if maintenance.needs_checkpoint and self._log_queue.syncing_since >= now:
+        if maintenance.needs_checkpoint and self.log_queue.syncing_since >= now:
             self._checkpointing_since = now
             yield CheckpointState(maintenance.begin_checkpoint())
         # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
@@ -482,12 +478,12 @@ class Replica:
 
     def next_deadline(self) -> float:
         """Return when to run the next iteration if no input arrives; -inf means immediately."""
-        if self._log_queue.has_steps:
+        if self.log_queue.has_steps or self._iteration.messages:
             return -inf
         if self._corruption is not None:
             deadline = min(self._paxos.next_deadline(), self._router.next_forward_retry_at())
             return deadline if self._quarantine_reported else -inf
-        if self._iteration.messages or self._check_at == -inf:
+        if self._check_at == -inf:
             return -inf
         return min(
             self._router.next_deadline(),
@@ -530,18 +526,18 @@ class Replica:
         """Return a page of the applied slots from `start` on, which must be one of them. See `Paxos.read_decided`."""
         return self._paxos.read_decided(start, Slot(self.store.applied_end))
 
-    def catch_up_reply(self, read: LogRead, entries: tuple[DecidedEntry, ...]) -> Envelope[Decided]:
-        """Build the catch-up reply for a `ReadLog` step from the entries that the driver read."""
-        return Envelope(read.requester, Decided(entries, self._paxos.status().decided_end))
+    def _send_catch_up_reply(self, requester: AcceptorId, entries: tuple[DecidedEntry, ...]) -> None:
+        self._send(requester, Decided(entries, self._paxos.decided_end))
 
     def _collect_effects(self) -> None:
         effects = self._paxos.take_effects()
         iteration = self._iteration
         iteration.messages += effects.messages
         if effects.log_write is not None:
-            self._log_queue.append(effects.log_write)
+            self.log_queue.append(effects.log_write)
         for read in effects.log_reads:
-            self._log_queue.read(read)
+            reply = partial(self._send_catch_up_reply, read.requester)
+            self.log_queue.read(read.requester, ReadLog(read.start, read.end, read.bytes_max, reply))
         iteration.decided += effects.decided
         iteration.lost_proposals += effects.proposals_lost
         iteration.leadership = effects.leadership_change or iteration.leadership

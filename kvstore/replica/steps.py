@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite
-from kvstore.paxos.effects import LeadershipChanged, LogRead
-from kvstore.paxos.messages import Envelope, Message
+from kvstore.paxos.effects import LeadershipChanged
+from kvstore.paxos.messages import DecidedEntry, Envelope, Message
 from kvstore.paxos.types import AcceptorId, Slot
 from kvstore.replica.membership.changes import ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
@@ -49,9 +49,12 @@ class CheckpointState:
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Read decided slots for a lagging peer, and send the message that `Replica.catch_up_reply` builds from them."""
+    """Call `AcceptorLog.read_decided` with the first three fields, and pass the entries to `deliver`."""
 
-    read: LogRead
+    start: Slot
+    end: Slot
+    bytes_max: int
+    deliver: Callable[[tuple[DecidedEntry, ...]], None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -134,8 +134,6 @@ class Node(ClientRequests):
         self._on_snapshot_offer = on_snapshot_offer
         self._release_disk_reserve = release_disk_reserve
         self._log = log
-        self._sync_started_at: float | None = None  # by `StageTimers.clock`; None unless the log is being synced
-        self._log_reads: dict[asyncio.Future[_Entries], Callable[[], _Entries]] = {}  # wait for a sync to end
         self._disk_threads = ExitStack()
         self._transport = transport
         self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
@@ -383,24 +381,20 @@ class Node(ClientRequests):
             response.values.extend(encode_value(entry.value) for entry in entries)
         return response
 
-    def _read_log(self, read: LogRead) -> _Entries:
-        return self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
-
     async def read_decided(self, start: Slot, end: Slot, bytes_max: int) -> _Entries:
-        """Call `AcceptorLog.read_decided` from the node's loop, at a moment when no other thread uses the log."""
+        """Return what `AcceptorLog.read_decided` does, once the log is free."""
         entries: asyncio.Future[_Entries] = asyncio.get_running_loop().create_future()
-        self._log_reads[entries] = partial(self._log.read_decided, start, end, bytes_max=bytes_max)
-        self.post(lambda _now: self._serve_log_reads())
+
+        def deliver(result: _Entries) -> None:
+            if not entries.cancelled():
+                entries.set_result(result)
+
+        self.replica.log_queue.read(entries, ReadLog(start, end, bytes_max, deliver))
+        self._wake_loop()
         try:
             return await entries
         finally:
-            del self._log_reads[entries]  # or callers that give up during a stall would pile up
-
-    def _serve_log_reads(self) -> None:
-        if self._sync_started_at is None:
-            for entries, read in self._log_reads.items():
-                if not entries.done():
-                    entries.set_result(read())
+            self.replica.log_queue.cancel_read(entries)  # or callers that give up during a stall would pile up
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""
@@ -437,7 +431,9 @@ class Node(ClientRequests):
         self._state_thread = self._disk_threads.enter_context(closing(DiskThread("checkpoint")))
         await self._run_iterations()
         self.wait_for_disk_threads()
-        await self._write_rest_of_log()
+        await asyncio.sleep(0)  # lets the threads report their last jobs, whose failure must not pass for a clean stop
+        while self._inbox:
+            self._inbox.popleft()(monotonic_clock())
 
     def wait_for_disk_threads(self) -> None:
         """Block until the last sync and checkpoint have ended. Call this after `run`, before closing the databases.
@@ -494,20 +490,6 @@ class Node(ClientRequests):
             self._awaits_promotion = False
             logger.info("promoted to voter")
 
-    async def _write_rest_of_log(self) -> None:
-        """Commit what has waited for the last sync, which closing the log then syncs.
-
-        Without it the state would be ahead of the log, and the next start would have to discard the log's slots.
-        """
-        await asyncio.sleep(0)  # lets the threads, which have ended, report their last jobs
-        while self._inbox:
-            self._inbox.popleft()(monotonic_clock())
-        for step in self.replica.write_log(monotonic_clock()):
-            if isinstance(step, AppendLog):
-                self._append(step.write)
-            elif isinstance(step, MembershipChanged):
-                self._log.store_configuration(step.configuration, sync=False)
-
     def stop(self) -> None:
         """Make `run` return after the current iteration."""
         self._stopping = True
@@ -548,8 +530,8 @@ class Node(ClientRequests):
 
     def _perform(self, step: RareStep) -> None:
         match step:
-            case ReadLog(read):  # a lagging peer has asked for decided slots
-                self._send([self.replica.catch_up_reply(read, self._read_log(read))])
+            case ReadLog(start, end, bytes_max, deliver):
+                deliver(self._log.read_decided(start, end, bytes_max=bytes_max))
             case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):
@@ -580,19 +562,16 @@ class Node(ClientRequests):
             self._log.append(write, sync=False)
 
     def _start_sync(self) -> None:
-        self._sync_started_at = self.store.timers.clock()
-        self._log_thread.submit(self._log.sync, lambda error: self.post(partial(self._on_synced, error)))
+        on_done = partial(self._on_synced, self.store.timers.clock())
+        self._log_thread.submit(self._log.sync, lambda error: self.post(partial(on_done, error)))
 
-    def _on_synced(self, error: Exception | None, now: float) -> None:
+    def _on_synced(self, started_at: float, error: Exception | None, now: float) -> None:
         if error is not None:
             raise error
         failpoint("log_sync.after")
-        assert self._sync_started_at is not None
-        self.store.timers.log_sync.observe(self.store.timers.clock() - self._sync_started_at)
-        self._sync_started_at = None
+        self.store.timers.log_sync.observe(self.store.timers.clock() - started_at)
         self._log.on_synced()
         self.replica.on_log_synced(now)
-        self._serve_log_reads()
 
     def _on_checkpointed(self, started_at: float, error: Exception | None, now: float) -> None:
         if isinstance(error, StateCorrupt):

@@ -385,7 +385,7 @@ class Server(PeerHandler):
         self._run_until_stop(report_low_space(self.disk_space, node), name="disk space")
         self._run_until_stop(leave_stuck_readers(node, log.directory.state, self.disk_space), name="readers")
         self._run_until_stop(self._stop_without_files(log.directory), name="files")
-        self._run_until_stop(scrub(log, node.read_decided), name="scrub")  # rereads both databases to find corruption
+        self._run_until_stop(scrub(log.directory.state, node.read_decided, node.replica.status), name="scrub")
 
     async def _stop_without_files(self, directory: DataDirectory) -> None:
         """Fail once another program has deleted a file that the node needs. The log also checks at each write."""
@@ -547,10 +547,7 @@ class Server(PeerHandler):
             logger.info("verified state.db")
 
     async def _compare_timelines(self, transport: PeerTransport) -> None:
-        """Wait until a quorum shares this node's timeline, or until no further peer can be asked.
-
-        A node that reaches no peer then serves serializable reads, as in etcd.
-        """
+        """Wait until a quorum shares this node's timeline, or until no further peer can be asked."""
         self._set_start_step(StartStep("this node is starting and comparing its history with its peers"))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_COMPARISON_TIMEOUT_S):

@@ -20,6 +20,7 @@ from kvstore.state.leases import restart_leases
 from kvstore.state.members import MEMBER_SET_ROW
 from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX
 from kvstore.state.store import Store
+from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 
 _RESTORED_FROM = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
@@ -41,7 +42,8 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  the table names are constants
     # The `meta` table holds named values. Delete those that belong to the old cluster or to an earlier restore.
-    for pattern in (f"{SESSION_TOKEN_ROW_PREFIX}*", AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, _BUMP_PENDING):
+    session_tokens = f"{SESSION_TOKEN_ROW_PREFIX}*"
+    for pattern in (session_tokens, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, _BUMP_PENDING):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)
     # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and

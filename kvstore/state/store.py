@@ -74,6 +74,7 @@ from kvstore.state.txn import (
     scanned_keys_bound,
     txn_is_readonly,
 )
+from kvstore.state.unlogged import Unlogged, load_unlogged, save_unlogged
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.system.timing import StageTimers
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
@@ -125,6 +126,7 @@ class Store:
         self._checkpointer: Checkpointer | None = None
         self.history_version = 0
         self._row_observer: Callable[[bytes, int], None] | None = None
+        self._find_unlogged: Callable[[range], Unlogged] | None = None
         self.load_database(connection)
 
     def _load(self, index: KeyIndex | None) -> None:
@@ -236,6 +238,15 @@ class Store:
         """Call `observer`, in place of any earlier one, with the key and id of each new row before it can be read."""
         self._row_observer = self._rows.observer = observer
 
+    def carry_unlogged(self, find: Callable[[range], Unlogged]) -> None:
+        """Call `find` with the slots of each commit, and commit its result too. See `kvstore.state.unlogged`."""
+        self._find_unlogged = find
+
+    def unlogged_records(self) -> list[tuple[int, bytes]]:
+        """Return the (slot, record) pairs that the commits have carried."""
+        with self._database.translated_errors():
+            return load_unlogged(self._connection)
+
     def begin_applying(self) -> None:
         """Prepare for calls of `apply`, opening an SQLite transaction if none is open."""
         assert not self._is_applying, "begin_applying was called twice"
@@ -343,6 +354,8 @@ class Store:
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
+            if self._find_unlogged is not None:
+                save_unlogged(self._connection, self._find_unlogged(range(self.sqlite_committed_end, self.applied_end)))
             write_progress(self._connection, self._progress_to_persist())
             self._connection.execute("COMMIT")
         self._mark_committed()

@@ -53,6 +53,7 @@ class FakeReplica:
         self._connection = sqlite3.connect(":memory:")
         self.store = Store(self._connection)
         self.limits = NodeLimits()
+        self.has_caught_up = True
         self.quorum = asyncio.Event()
         self.quorum.set()
         self.has_leader = True

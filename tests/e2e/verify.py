@@ -3,7 +3,6 @@
 Each `Write` atomically puts one value, which no other write uses, under one or more keys.
 """
 
-import re
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,6 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
+from kvstore.recovery.replica import missing_records
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.state.store import Store
@@ -27,7 +27,6 @@ from tests.e2e.clusters import call_rpc, connect, retry, status_of
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
-FORCED_TRUNCATION = "truncating the log, which cannot replay all applied slots"
 _OPS_MAX = 128  # the server's default limit on operations per transaction
 
 
@@ -48,11 +47,7 @@ def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> No
 class NodeDisk:
     """A stopped node's data.
 
-    A node applies slots on its peers' votes while its own records wait for the disk. After a crash, its log may thus
-    lack applied slots, and the next start truncates it up to `applied_end`, whatever the retention.
-
     Attributes:
-        first_slot: The start of the log.
         applied_end: The number of slots applied to state.db, the key-value database.
         state_hash: A running hash of all applied changes.
         decided: The value of each applied slot that the log has.
@@ -61,7 +56,6 @@ class NodeDisk:
 
     node_id: int
     directory: Path
-    first_slot: int
     applied_end: int
     state_hash: bytes
     decided: dict[int, Value]
@@ -85,16 +79,7 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     assert wait_until(lambda: min(saved()) >= applied, timeout_s=WAIT_S), f"saved {saved()} of {applied}"
     for node_id in cluster.node_ids:
         cluster.kill(node_id)
-    disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
-    for disk in disks:
-        output = cluster.log_path(disk.node_id).read_text(errors="replace")
-        check_truncation(disk, forced=map(int, re.findall(rf"{FORCED_TRUNCATION} first_index=(\d+)", output)))
-    return disks
-
-
-def check_truncation(disk: NodeDisk, *, forced: Iterable[int]) -> None:
-    """Check that a log starts at slot 0, or at one of the slots where recovery has said that it had to truncate it."""
-    assert disk.first_slot in {0, *forced}, f"node {disk.node_id} dropped its first {disk.first_slot} slots needlessly"
+    return [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
 
 
 def _slots_saved_in_state_db(directory: Path) -> int:
@@ -104,24 +89,28 @@ def _slots_saved_in_state_db(directory: Path) -> int:
 
 def read_disk(directory: Path, node_id: int) -> NodeDisk:
     """Read a stopped node's state database and acceptor log. Opening the log also verifies it."""
-    with closing(open_state(directory / "state.db")) as connection:
+    with (
+        closing(open_state(directory / "state.db")) as connection,
+        closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log,
+    ):
         store = Store(connection)
         applied_end, state_hash = store.applied_end, store.state_hash
         # Rows with version 0 record deletions.
         rows = connection.execute(
             "SELECT revision, CAST(key AS BLOB), CAST(value AS BLOB) FROM history WHERE version > 0"
         ).fetchall()
-    with closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log:
-        first_slot, _ = log.slot_range
+        assert log.slot_range[0] == 0, f"node {node_id} has dropped its first {log.slot_range[0]} slots"
         decided: dict[int, Value] = {
             slot: entry.value
-            for slot in range(first_slot, applied_end)
+            for slot in range(applied_end)
             for entry in log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)
         }
+        carried = {record.slot for record in missing_records(log, store)}
+        lost = set(range(applied_end)) - decided.keys() - carried
+        assert not lost, f"node {node_id} has applied the slots {sorted(lost)}, and has no record of them"
     return NodeDisk(
         node_id=node_id,
         directory=directory,
-        first_slot=first_slot,
         applied_end=applied_end,
         state_hash=state_hash,
         decided=decided,
@@ -140,30 +129,23 @@ def merge_logs(disks: Sequence[NodeDisk]) -> dict[int, Value]:
 
 
 def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
-    """Check that the logs match, that a quorum has each slot, and that each node's state equals a replay of the log.
-
-    The replay starts from an empty state, or from the least advanced one if every node has truncated its log.
-    """
+    """Check that the logs match, that a quorum has each slot, and that each node's state equals a replay of the log."""
     decided = merge_logs(disks)
     least_advanced = min(disks, key=lambda disk: disk.applied_end)
     for slot in range(least_advanced.applied_end):
-        lacking = [disk.node_id for disk in disks if slot >= disk.first_slot and slot not in disk.decided]
+        lacking = [disk.node_id for disk in disks if slot not in disk.decided]
         assert 2 * len(lacking) < len(disks), f"slot {slot} is applied, and the logs of nodes {lacking} lack it"
-    base = None if any(disk.first_slot == 0 for disk in disks) else least_advanced
-    hashes = _replay_hashes(base, decided, ends={disk.applied_end for disk in disks})
+    hashes = _replay_hashes(decided, ends={disk.applied_end for disk in disks})
     for disk in disks:
         assert disk.state_hash == hashes[disk.applied_end], (
             f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_end} slots"
         )
 
 
-def _replay_hashes(base: NodeDisk | None, decided: Mapping[int, Value], *, ends: Iterable[int]) -> dict[int, bytes]:
-    """Apply `decided` to an empty state or to a copy of `base`'s, and return the state's hash at each of `ends`."""
+def _replay_hashes(decided: Mapping[int, Value], *, ends: Iterable[int]) -> dict[int, bytes]:
+    """Apply `decided` to an empty state, and return the state's hash at each of `ends`."""
     hashes = {}
     with closing(sqlite3.connect(":memory:")) as connection:
-        if base is not None:
-            with closing(sqlite3.connect(base.directory / "state.db")) as source:
-                source.backup(connection)
         store = Store(connection)
         for end in sorted(ends):
             store.begin_applying()

@@ -11,6 +11,7 @@ from typing import Final
 from kvstore.acceptor_log.index import LogIndex
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
+from kvstore.api.base import Service
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import DurabilityBarrier
@@ -18,12 +19,17 @@ from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.recovery import replica as recovery
 from kvstore.replica.applier import Applier
 from kvstore.replica.handover import Handover
 from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
+
+_WHOLE_LOG: Final = (
+    "tests/sim/test_slow_disks.py::test_crash_of_all_forces_no_snapshot_although_a_state_was_ahead_of_its_log"
+)
 
 MUTANTS: Final = (
     # Durability barrier
@@ -198,6 +204,26 @@ MUTANTS: Final = (
         "repeats an Accept whose vote waits for the disk",
         Edit(LeaderState.take_accepts_due, "if reply.is_syncing:", "if False:"),
         test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
+    ),
+    Mutant(
+        "commits the state without the records that are being synced",
+        Edit(LogQueue.unsynced_records, "*self._syncing_records, ", "*(), "),
+        test=_WHOLE_LOG,
+    ),
+    Mutant(
+        "drops the carried records before the log has synced them",
+        Edit(recovery._find_unlogged, "min(records, default=new_slots.stop)", "new_slots.start"),
+        test=_WHOLE_LOG,
+    ),
+    Mutant(
+        "truncates its log instead of completing it",
+        Edit(recovery._reconcile, "log.append(LogWrite(WriteId(0), missing))", "pass"),
+        test=_WHOLE_LOG,
+    ),
+    Mutant(
+        "serves serializable reads before it has caught up",
+        Edit(Service.may_read_stale, "self._backend.has_caught_up", "True"),
+        test="tests/server/test_quorum_loss.py::test_restarted_node_does_not_go_back",
     ),
     Mutant(
         "queues records without bound",

@@ -14,7 +14,6 @@ from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutd
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
-from tests.acceptor_log.helpers import open_sqlite_acceptor_log
 from tests.waiting import until
 
 
@@ -70,8 +69,5 @@ def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Pat
 
 
 def test_missing_database_is_corruption(tmp_path: Path) -> None:
-    """The background check (scrub) expects `state.db` in the directory of the acceptor log."""
-    acceptor_log = open_sqlite_acceptor_log(tmp_path / "data")
     with pytest.raises(StateCorrupt, match="unable to open"):
-        asyncio.run(integrity.scrub(acceptor_log, AsyncMock()))
-    acceptor_log.close()
+        asyncio.run(integrity.scrub(tmp_path / "state.db", AsyncMock(), AsyncMock()))

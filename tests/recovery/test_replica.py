@@ -3,7 +3,6 @@
 Deleting the `high-water` file, which records the log's end, makes the log count as corrupt.
 """
 
-import logging
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -34,7 +33,6 @@ from kvstore.state.errors import StateFailed
 from kvstore.state.store import Store
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
-from tests.e2e.verify import FORCED_TRUNCATION
 
 GARBAGE = b"this is no database" * 100
 BATCH = CommandBatch(version=LATEST_CLUSTER_VERSION).SerializeToString()
@@ -196,16 +194,13 @@ def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAccepto
 
 @pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
 def test_log_is_truncated_if_it_lacks_an_applied_slot(
-    log: SqliteAcceptorLog, slots: tuple[int, ...], first_slot: int, caplog: pytest.LogCaptureFixture
+    log: SqliteAcceptorLog, slots: tuple[int, ...], first_slot: int
 ) -> None:
-    caplog.set_level(logging.INFO, logger="kvstore.recovery")
     with opened_store(log) as store:
         log.append(write(*(accept(slot=slot, round_=1, data=BATCH) for slot in slots)))
         apply_no_ops(store, count=3)
         status = recover(log, store).status()
         assert (status.first_slot, status.decided_end) == (first_slot, 3)
-    reported = [line.first_index for line in caplog.records if line.msg == FORCED_TRUNCATION]
-    assert reported == ([first_slot] if first_slot else [])
 
 
 def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(log: SqliteAcceptorLog) -> None:

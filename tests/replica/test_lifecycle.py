@@ -11,8 +11,7 @@ import pytest
 from kvstore.acceptor_log.records import decode_value
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.effects import LogRead
-from kvstore.paxos.messages import Accept, CatchUp, Decided
+from kvstore.paxos.messages import Accept, CatchUp
 from kvstore.paxos.types import NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
 from kvstore.state.store import Store
@@ -189,7 +188,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     cluster.write(leader, put("l"))
     assert leader.value("k") == "v"
     accepted = leader.log.recover(from_slot=Slot(0)).accepted
-    assert lost_slot not in accepted, "the log keeps its gap, because the slot is already applied"
+    assert accepted[lost_slot].learned, "the state has carried the record, which is no vote"
     assert max(accepted) > lost_slot
 
 
@@ -204,26 +203,9 @@ def test_catch_up_reads_uncached_slots_from_log() -> None:
     cluster.start(follower.node_id)
     cluster.run_until(cluster.converged)
     # A replica does no I/O itself. `steps` lists the operations of one type that it has asked for.
-    reads = [step.read for member in cluster.up for step in member.steps(ReadLog)]
-    assert reads[0].requester == follower.node_id
+    reads = [step for member in cluster.up for step in member.steps(ReadLog)]
     assert reads[0].start == start
     assert [follower.value(f"k{number}") for number in range(30)] == [""] * 30
-
-
-def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
-    cluster = Cluster(1)
-    (node,) = cluster.elect()
-    for number in range(3):
-        node.replica.writes.add(put(f"k{number}"))
-        cluster.run_until_idle()
-    end = Slot(node.store.applied_end)
-    entries = node.log.read_decided(Slot(0), end, bytes_max=1)
-    outgoing = node.replica.catch_up_reply(
-        LogRead(requester=NodeId(2), start=Slot(0), end=end, bytes_max=1 << 20), entries
-    )
-    assert outgoing.to == 2
-    assert outgoing.message == Decided(entries, end)
-    assert len(entries) == 1
 
 
 def test_noop_advances_applied_end_but_not_revision() -> None:

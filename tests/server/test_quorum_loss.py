@@ -4,9 +4,10 @@ import asyncio
 import time
 
 import pytest
-from kvclient import DeadlineExceeded, UnknownOutcome
+from kvclient import DeadlineExceeded, Unavailable, UnknownOutcome
 from kvclient.errors import NoLeader
 
+from tests.http_client import fetch_status_and_body
 from tests.virtual.cluster import VirtualCluster
 
 TIMEOUT_S = 2.0
@@ -42,3 +43,22 @@ async def test_quorum_loss_allows_only_serializable_reads(virtual_cluster: Virtu
     assert (await client.get("key")).value in {b"old", b"new"}  # "new" had an unknown outcome; "newer" was rejected
     await client.put("key", "newest")
     assert (await cluster.client(down[0]).get("key")).value == b"newest"
+
+
+@pytest.mark.parametrize("pipelined", [True, False])
+async def test_restarted_node_does_not_go_back(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
+    """The state is committed only now and then, so the crash takes back the last of these writes."""
+    cluster, first = virtual_cluster, virtual_cluster.followers[0]
+    client = cluster.client(first, pipelined=pipelined)
+    for number in range(1, 21):
+        await client.put("key", str(number))
+    assert (await client.get("key", serializable=True)).value == b"20"
+    await cluster.kill(*cluster.node_ids)
+    for _ in range(2):  # a clean stop in between does not make the state current
+        await cluster.restart(first)
+        with pytest.raises((Unavailable, DeadlineExceeded)):
+            await client.get("key", serializable=True, timeout=TIMEOUT_S)
+    assert await asyncio.to_thread(fetch_status_and_body, f"http://{cluster.endpoint(first)}/livez") == "200 ok\n"
+
+    await cluster.restart(*set(cluster.node_ids) - {first})
+    assert (await client.get("key", serializable=True)).value == b"20"

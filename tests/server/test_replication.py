@@ -1,7 +1,6 @@
 """Replication, failover, leadership transfer, snapshots and compaction, as the clients of whole servers see them."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -14,7 +13,7 @@ from kvstore.paxos.types import Slot
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.history import Recorder
 from tests.e2e.mixed_load import RandomOperations, to_linearizability_log
-from tests.e2e.verify import FORCED_TRUNCATION, check_disks_agree, check_truncation, merge_logs, read_disk
+from tests.e2e.verify import check_disks_agree, merge_logs, read_disk
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import start_task, until
 
@@ -230,10 +229,7 @@ async def test_auto_compaction(tmp_path, mode: str, retention: str, writes: int)
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(log_retention_slots=10**9)
-async def test_history_is_linearizable_under_crashes_and_partitions(
-    cluster: VirtualCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO, logger="kvstore.recovery")
+async def test_history_is_linearizable_under_crashes_and_partitions(cluster: VirtualCluster) -> None:
     recorder = Recorder()
 
     def caller(node_id: int, *, pipelined: bool) -> Callable[[], Awaitable[object]]:
@@ -266,8 +262,6 @@ async def test_history_is_linearizable_under_crashes_and_partitions(
     await cluster.terminate(*cluster.node_ids)
 
     disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
-    for disk in disks:
-        check_truncation(disk, forced=(line.first_index for line in caplog.records if line.msg == FORCED_TRUNCATION))
     check_disks_agree(disks)
     history = recorder.history()
     verdict = check(history, {"all nodes": to_linearizability_log(merge_logs(disks))})

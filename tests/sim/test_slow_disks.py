@@ -168,6 +168,44 @@ def test_commit_of_a_killed_process_survives_a_later_power_loss() -> None:
     assert not resets
 
 
+@pytest.mark.parametrize("is_log_lost", [False, True], ids=["killed", "power lost"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_crash_of_all_forces_no_snapshot_although_a_state_was_ahead_of_its_log(role: str, is_log_lost: bool) -> None:
+    """The others have voted for all slots, but know of fewer decisions than the node with the stalled log."""
+    world, leader = settled_world()
+    slow = world.machines[leader if role == "leader" else any_follower(world)]
+    stall(world, slow.id)
+    for number in range(20):
+        write(world, slow.id, b"k", b"%d" % number)
+        if number % 8 == 3:  # the records are carried by several commits, the last one included
+            slow.store.commit_to_sqlite()
+    if is_log_lost:
+        slow.disk.lose_unsynced_commits()
+    for node in world.machine_ids:
+        world.crash(node)
+    for node in world.machine_ids:
+        world.restart(node)
+    assert slow.store.applied_end > max(world.machines[node].store.applied_end for node in {1, 2, 3} - {slow.id})
+    write(world, wait_for_election(world), b"other", b"after")
+    wait_until_caught_up(world)
+    for machine in world.machines.values():
+        assert (machine.disk.files.first_slot, machine.store.installed_snapshot_end) == (0, 0)
+        assert read(world, machine.id, b"k") == b"19"
+
+
+def test_state_carries_records_only_until_the_log_has_them() -> None:
+    world, _ = settled_world()
+    slow = world.machines[any_follower(world)]
+    stall(world, slow.id, seconds=1.0)
+    write(world, slow.id, b"k", b"during")
+    world.run_for(0.5)
+    assert slow.store.unlogged_records()
+    world.run_for(1.0)
+    write(world, slow.id, b"k", b"after")
+    world.run_for(0.5)
+    assert not slow.store.unlogged_records()
+
+
 def test_log_outlasts_a_checkpoint_that_has_not_ended() -> None:
     world, leader = settled_world(log_slots_max=32, state_checkpoint_chance=0.0)
     machine = world.machines[any_follower(world)]

@@ -119,7 +119,8 @@ class SessionReads:
             kind = read.WhichOneof("request")
             measurement = measurements[kind]
             measurement.add(1)
-            if kind == "range" and read.range.serializable and self._permits(read.range):
+            is_serializable = kind == "range" and read.range.serializable
+            if is_serializable and self._service.may_read_stale(context) and self._permits(read.range):
                 await self._serve_read(read, measurement)
             else:
                 linearizable.append((read, measurement))

@@ -32,6 +32,7 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import check_row_count, check_rows, expected_row_count
 from kvstore.state.mvcc.key_index import KeyIndex, KeyIndexLoader
 from kvstore.state.store import Store
+from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
 FRAME_ROWS_MAX: Final = 8192
@@ -175,13 +176,16 @@ def _read_frames(
 
 
 def _copy_tables(source: sqlite3.Connection) -> bytes:
-    """Copy the schema and all rows except the history. Its newest row is included, to check the counters against."""
+    """Copy the schema and all rows except the history and this node's unlogged records.
+
+    The newest row of the history is included, to check the counters against.
+    """
+    clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
     schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY rowid")
     for kind, name, sql in schema.fetchall():
         _create_in_frame(source, sql)
         if kind == "table":
-            newest = " ORDER BY id DESC LIMIT 1" if name == _HISTORY else ""
-            source.execute(f"INSERT INTO frame.{name} SELECT * FROM main.{name}{newest}")  # noqa: S608
+            source.execute(f"INSERT INTO frame.{name} SELECT * FROM main.{name} {clauses.get(name, '')}")  # noqa: S608
     source.execute("COMMIT")
     return source.serialize(name="frame")
 

@@ -11,8 +11,9 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.core import Paxos
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, NodeId, Slot, WriteId
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
 from kvstore.peers.snapshot.install import SnapshotFetcher
@@ -324,6 +325,7 @@ class Machine:
         self.state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
         self.consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
+        self.consensus.on_durable(log.acceptor_id, LogWrite(WriteId(0), process.completed_records))
         self.trace.emit(
             ProcessStarted(
                 self.scheduler.now,

@@ -25,7 +25,7 @@ from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
 from kvstore.peers.transport.host_monitor import HostMonitor, Traffic
 from kvstore.peers.transport.thrifty import ThriftySender
-from kvstore.recovery.replica import recover_replica
+from kvstore.recovery.replica import missing_records, recover_replica
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.membership.changes import reason_node_must_exit
@@ -176,6 +176,7 @@ class SimulatedProcess:
         )
         self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
         start_id = hash(machine.clock.now())  # each start sets the clock to a random reading
+        self.completed_records = missing_records(log, self.store)  # which the recovery appends to the log
         self.replica = recover_replica(
             self.log,
             self.store,
@@ -386,10 +387,8 @@ class SimulatedProcess:
                     self._machine.kill("disk error")
             case CheckpointState(job):
                 self._disk.start_sync(partial(self._finish_checkpoint, job))
-            # A lagging peer has asked for decided slots, which must be read from the log.
-            case ReadLog(read):
-                entries = self.log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
-                self._send([self.replica.catch_up_reply(read, entries)])
+            case ReadLog(start, end, bytes_max, deliver):
+                deliver(self.log.read_decided(start, end, bytes_max=bytes_max))
             case Respond(responses):
                 self._hit_failpoint("apply.after")
                 self.node.respond(responses)

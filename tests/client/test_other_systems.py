@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from kvclient import AsyncClient
 from kvclient.api import maintenance
-from kvclient.cli.common import run_command
+from kvclient.cli.processes import run_command
 
 from tests.docs.pages import ROOT
 
@@ -56,7 +56,7 @@ async def test_snapshot_flushes_the_drive_on_macos(virtual_cluster, tmp_path, mo
 
 def test_command_gets_its_variables_without_environb(monkeypatch, capfdbinary):
     monkeypatch.delattr(os, "environb")
-    assert run_command([b"printenv", b"KV_LOCK_KEY"], {"KV_LOCK_KEY": b"caf\xc3\xa9/\xff"}) == 0
+    assert run_command([b"printenv", b"KV_LOCK_KEY"], {"KV_LOCK_KEY": b"caf\xc3\xa9/\xff"}, stdin=b"") == 0
     assert capfdbinary.readouterr().out == b"caf\xc3\xa9/\xff\n"
 
 

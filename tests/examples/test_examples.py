@@ -105,7 +105,7 @@ def test_fibonacci_verification_detects_errors() -> None:
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_deposed_leader_cannot_write(kv_client: Client) -> None:
-    election = kv_client.election(ELECTION)
+    election = kv_client.election(ELECTION, ttl=600)
     with election.campaign("Ada") as ada:
         assert append_entry(kv_client, ada, "Ada")
         kv_client.delete(ada.key)

@@ -132,7 +132,8 @@ def is_caused_by_outdated_mutant(error: BaseException | None) -> bool:
 
 @cache
 def _known_names() -> set[str]:
-    return {word for path in (ROOT / "kvstore").rglob("*.py") for word in re.findall(r"\w+", path.read_text())}
+    paths = [*(ROOT / "kvstore").rglob("*.py"), *(ROOT / "client/kvclient").rglob("*.py")]
+    return {word for path in paths for word in re.findall(r"\w+", path.read_text())}
 
 
 @contextmanager

@@ -3,6 +3,9 @@
 A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from the moment
 before it sent the request, and considers the lease lost no later than the server can expire it. A process can still be
 paused right after checking its lease, so resources outside the store must be protected with a fencing token.
+
+A lock, a leadership or a membership is a key on a lease, and someone may delete that key while the lease lives on. Each
+renewal is therefore accompanied by a read of the key. A hold that ends before its first renewal pays nothing for that.
 """
 
 import asyncio
@@ -12,12 +15,14 @@ import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NoReturn, Self, TypeVar
+from weakref import WeakSet
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._connection.calls import Call, new_lease_id, revoke_call
+from kvclient._connection.calls import Call, get, new_lease_id, revoke_call
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import Failure, parse_new_cluster_id
@@ -33,6 +38,7 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
+from kvclient.model.keys import to_printable
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import LeaseStatus
 
@@ -129,16 +135,19 @@ class CancelScope:
 
 
 class KeepAlive:
-    """Grants one lease, renews it in the background and detects its loss. Bound to one event loop."""
+    """Grants one lease, renews it in the background and detects its loss or that of `key`. Bound to one loop."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
         self.lease_id = new_lease_id()
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()
-        self._scope: CancelScope | None = None
+        self.key: bytes | None = None  # set by `follow`
+        self._create_revision = 0
+        self._key_check: asyncio.Task[None] | None = None
+        self._scopes: WeakSet[CancelScope] = WeakSet()
         self._was_released = False
-        self._is_in_doubt = False  # whether an unfinished `start` may have attached keys to the lease
+        self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
         # The reason to report if the lease is lost. A failed renewal replaces it.
         self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
         self._connections = connections
@@ -159,6 +168,11 @@ class KeepAlive:
         return not self.stopped.is_set() and not self.is_inherited and clock() < self._deadline.expires_at
 
     @property
+    def held_until(self) -> float:
+        """The time on `clock` at which `is_held` ends unless a renewal succeeds, or 0 if it has ended. Thread-safe."""
+        return self._deadline.expires_at if self.is_held else 0.0
+
+    @property
     def is_lost(self) -> bool:
         """Whether the lease ended without being released."""
         return not (self._was_released or self.is_held or self.is_inherited)
@@ -177,15 +191,15 @@ class KeepAlive:
         while True:
             requested_at = clock()
             left_s = remaining_s(deadline, requested_at)
-            if grant is None:
-                self.ttl_s = await self._connections.grant_lease(self.lease_id, self.ttl_s, left_s)
-            else:
-                was_in_doubt, self._is_in_doubt = self._is_in_doubt, True
-                try:
+            was_in_doubt, self._is_in_doubt = self._is_in_doubt, True
+            try:
+                if grant is None:
+                    self.ttl_s = await self._connections.grant_lease(self.lease_id, self.ttl_s, left_s)
+                else:
                     result = await self._connections.run(grant, left_s, is_idempotent=True)
-                except Unavailable:  # certainly not applied
-                    self._is_in_doubt = was_in_doubt
-                    raise
+            except Unavailable:  # certainly not applied
+                self._is_in_doubt = was_in_doubt
+                raise
             self._deadline.reset(self.ttl_s, requested_at=requested_at)
             if clock() < requested_at + self.ttl_s / 2:  # the rest is enough for an equally slow renewal
                 break
@@ -203,6 +217,17 @@ class KeepAlive:
         self._is_in_doubt = False
         return result
 
+    def follow(self, key: bytes, *, create_revision: int = 0) -> None:
+        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision."""
+        self.key, self._create_revision = key, create_revision
+
+    def lose_key(self) -> None:
+        """Give up the lease because its key is gone. It is no longer renewed, and `stop` revokes it."""
+        assert self.key is not None, "only a key that is followed can be lost"
+        if not self.stopped.is_set():
+            message = f"expired or revoked, or its key {to_printable(self.key)} was deleted or replaced"
+            self._give_up(Failure(Code.NOT_FOUND, message, self._failure.endpoint))
+
     async def stop(self, timeout_s: float) -> None:
         """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
 
@@ -210,8 +235,8 @@ class KeepAlive:
         """
         if self.is_inherited:
             return
-        if self.is_held or self._is_in_doubt:
-            self._was_released, self._is_in_doubt = True, False
+        self._was_released |= self.is_held or self._is_in_doubt
+        if self._revocation is None and (clock() < self._deadline.expires_at or self._is_in_doubt):
             with suppress(ClientClosed):
                 self._revocation = self._connections.spawn(self._revoke(timeout_s))
         self.stopped.set()
@@ -238,44 +263,59 @@ class KeepAlive:
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     def enter_scope(self) -> CancelScope:
-        """Cancel the current task if the lease is lost before `exit_scope` is called."""
-        self._scope = CancelScope()
-        return self._scope
-
-    async def exit_scope(self, exc_type: type[BaseException] | None) -> bool:
-        """Leave the scope, and return whether `exc_type` is the cancellation caused by losing the lease."""
-        scope, self._scope = self._scope, None
-        return scope is not None and await scope.exit(exc_type)
+        """Cancel the current task if the lease is lost before the task exits the scope."""
+        scope = CancelScope()
+        self._scopes.add(scope)
+        if self.is_lost:
+            self._scopes.discard(scope)
+            scope.cancel()
+        return scope
 
     async def run_while_held(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`. If the lease is lost, cancel the coroutine and raise `LeaseLost`."""
-        self.enter_scope()
+        scope = self.enter_scope()
         try:
             result = await coroutine
         except BaseException as error:
-            if await self.exit_scope(type(error)) or isinstance(error, ClusterChanged):
+            if await scope.exit(type(error)) or isinstance(error, ClusterChanged):
                 raise self.lease_lost_error() from None
             raise
-        await self.exit_scope(None)
+        await scope.exit(None)
         if self.is_lost:
             raise self.lease_lost_error()
         return result
 
     async def _renew_loop(self) -> None:
-        with suppress(asyncio.CancelledError):  # for the same reason as in `_revoke`
+        with suppress(asyncio.CancelledError, ClientClosed):  # for the same reason as in `_revoke`
             while (now := clock()) < self._deadline.expires_at and not self.is_inherited:
                 if now < self._deadline.renew_at:
                     await asyncio.sleep(min(CLOCK_CHECK_S, self._deadline.renew_at - now))
-                else:
-                    await self._renew(now)
+                    continue
+                # The renewal does not wait for the read, which a long command or a slow disk can hold up for longer
+                # than the TTL.
+                if self.key is not None and not self._connections.is_running(self._key_check):
+                    self._key_check = self._connections.spawn(self._check_key(self.key))
+                await self._renew(now)
+
+    async def _check_key(self, key: bytes) -> None:
+        with suppress(KvError, asyncio.CancelledError):  # the next renewal brings another check
+            kv = await self._connections.run_unary(get(key), self.ttl_s, cluster_id=self.cluster_id)
+            if kv is None or kv.lease != self.lease_id or self._create_revision not in (0, kv.create_revision):
+                self.lose_key()
 
     def _on_renewal_ended(self, _task: object) -> None:
         self._connections.context.cluster.id_change_listeners.discard(self._on_cluster_changed)
+        if self._key_check is not None:
+            self._key_check.cancel()
         self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
         """Give up the lease: the cluster was replaced or restored, so the data that the lease guarded may be lost."""
-        assert self._task is not None, "the listener is registered after the task starts"
+        self._deadline.reset(0, requested_at=clock())  # there is nothing to revoke
+        self._give_up(failure)
+
+    def _give_up(self, failure: Failure) -> None:
+        assert self._task is not None, "a loss is detected only after the task has started"
         self._failure = failure
         self._task.cancel()
         self._mark_lost()
@@ -283,8 +323,8 @@ class KeepAlive:
     def _mark_lost(self) -> None:
         if not self.stopped.is_set() and not self.is_inherited:
             self.stopped.set()
-            if self._scope is not None:
-                self._scope.cancel()
+            for scope in self._scopes:
+                scope.cancel()
 
     async def _renew(self, now: float) -> None:
         try:
@@ -301,8 +341,25 @@ class KeepAlive:
                 self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
 
 
+@dataclass(eq=False, slots=True)
+class Use:
+    """One call of `acquire`, or one `with` block. Several threads or tasks may use the same holder.
+
+    Attributes:
+        caller: The thread or task.
+        scope: Cancels an `async with` block.
+        is_released: Whether the holder was released during the block. Another use may have acquired it since.
+        loss: Why it had been lost by then, if it had.
+    """
+
+    caller: object
+    scope: CancelScope | None = None
+    is_released: bool = False
+    loss: LeaseLost | None = None
+
+
 class AsyncLeaseHolder:
-    """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
+    """Base class of leases, locks and group members: a resource that is held while its lease is alive."""
 
     _noun = "lease"  # for error messages
     _truth_advice = "test is_held instead; with asyncio, start it with `await` or `async with`"
@@ -313,14 +370,21 @@ class AsyncLeaseHolder:
         self._timeout_s = timeout_s
         self._keep_alive: KeepAlive | None = None
         self._is_acquired = False  # stays true after a loss, until the release
+        self._owner: Use | None = None  # the use that started `_keep_alive`
+        self._blocks: list[Use] = []
+        self._mutex = asyncio.Lock()  # so that the object has one lease at a time
+        self._pid = os.getpid()
 
     def __bool__(self) -> bool:
         return require_in_effect(self._noun, is_in_effect=self.is_held, advice=self._truth_advice)
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease is still valid according to the local clock. Does not contact a server."""
-        return self._keep_alive is not None and self._keep_alive.is_held
+        """Whether this is acquired and not known to be lost. Does not contact a server.
+
+        It is False before the lease can expire, and a third of the TTL after a revocation or the deletion of its key.
+        """
+        return self._is_acquired and self._require_keep_alive().is_held
 
     @property
     def lease_id(self) -> int:
@@ -336,25 +400,50 @@ class AsyncLeaseHolder:
         except TimeoutError:
             return False
 
-    async def _enter(self) -> None:
-        await self.acquire()
-
     async def __aenter__(self) -> Self:
-        await self._enter()
-        keep_alive = self._require_keep_alive()
-        scope = keep_alive.enter_scope()
-        if keep_alive.is_lost:
-            scope.cancel()
+        await self._enter_block(block := Use(asyncio.current_task()))
+        block.scope = self._require_keep_alive().enter_scope()
         return self
 
     async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        keep_alive = self._require_keep_alive()
-        was_lost = keep_alive.is_lost
-        was_cancelled = await keep_alive.exit_scope(exc_type)
-        keep_alive.limit_revocation_wait(exc_type)
-        await self._release()
-        if was_cancelled or (was_lost and exc_type is None):
-            raise keep_alive.lease_lost_error() from None
+        block = self._leave_block(asyncio.current_task())
+        try:
+            was_cancelled = block.scope is not None and await block.scope.exit(exc_type)
+        finally:
+            await self._release_after_block(exc_type)
+        if block.loss is not None and (was_cancelled or exc_type is None):
+            raise block.loss from None
+
+    async def _enter_block(self, block: Use) -> None:
+        await self._take(block)
+        self._blocks.append(block)
+
+    def _leave_block(self, caller: object) -> Use:
+        """Remove and return the caller's newest block or, if it has none, the oldest. Thread-safe."""
+        blocks = self._blocks.copy()
+        block = next((block for block in reversed(blocks) if block.caller == caller), blocks[0] if blocks else None)
+        block = block or Use(caller)
+        if block.loss is None and self._is_acquired and not (block.is_released and self._is_in_use()):
+            block.loss = self.loss_error()
+        with suppress(ValueError):
+            self._blocks.remove(block)
+        return block
+
+    def _is_in_use(self) -> bool:
+        """Return whether a `with` block relies on the present acquisition."""
+        return any(not block.is_released for block in self._blocks.copy())
+
+    async def _release_after_block(self, exc_type: type[BaseException] | None) -> None:
+        if self._is_acquired and not self._is_in_use():
+            self._require_keep_alive().limit_revocation_wait(exc_type)
+            await self._release()
+
+    async def _abandon(self, use: Use) -> None:
+        """Undo what an interrupted `use` has done so far, and nothing that others have."""
+        if was_open := use in self._blocks:
+            self._blocks.remove(use)
+        if (self._owner is use or (was_open and self._is_acquired)) and not self._is_in_use():
+            await self._release()
 
     async def acquire(self) -> bool:
         """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
@@ -362,12 +451,38 @@ class AsyncLeaseHolder:
         Raises:
             LeaseLost: If it was lost and has not been released. The next call grants a new lease.
         """
-        if self._is_acquired and not self._require_keep_alive().is_inherited:
-            await self._release_and_raise_if_lost()
-        else:
-            await self._start_lease()
-            self._is_acquired = True
+        await self._take(Use(asyncio.current_task()))
         return True
+
+    async def _take(self, use: Use) -> None:
+        """Acquire the resource or raise. All uses share one acquisition, which lasts until the last block ends."""
+        self._reset_if_forked()
+        async with self._mutex:
+            if self._is_acquired:
+                await self._release_and_raise_if_lost()
+                return
+            self._owner = use
+            try:
+                await self._start(use)
+            except BaseException as error:
+                await self._release_after_failure(error)
+                raise
+            self._is_acquired = True
+
+    async def _start(self, _use: Use) -> None:
+        await self._start_lease()
+
+    def _reset_if_forked(self) -> None:
+        """Let a forked child acquire the resource like any other process."""
+        if self._pid != os.getpid():
+            self._pid, self._mutex, self._blocks = os.getpid(), asyncio.Lock(), []
+            self._keep_alive, self._owner, self._is_acquired = None, None, False
+
+    async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
+        """Revoke the lease of a failed acquisition. Wait only briefly after an interrupt, or until `deadline`."""
+        is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
+        self._require_keep_alive().limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
+        await self._release()
 
     async def _release_and_raise_if_lost(self) -> None:
         if (loss := self.loss_error()) is not None:
@@ -376,13 +491,20 @@ class AsyncLeaseHolder:
 
     async def release(self) -> None:
         """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
-        await self._release()
+        if self._is_acquired:
+            await self._release()
 
     async def _release(self) -> None:
-        """Release the resource if it is held. The body of a `with` block may already have released it."""
+        """End the present acquisition, or the attempt at one."""
+        for block in self._blocks.copy():
+            if not block.is_released:
+                block.loss, block.is_released = self.loss_error(), True
         self._is_acquired = False
-        if self._keep_alive is not None:
-            await self._keep_alive.stop(self._timeout_s)
+        await self._require_keep_alive().stop(self._timeout_s)
+
+    def _held_until(self) -> float:
+        """Return the time on `clock` until which guarded work may run, or 0 if it must end now. Thread-safe."""
+        return self._require_keep_alive().held_until
 
     def loss_error(self) -> LeaseLost | None:
         """Return the reason that the lease was lost, or None if it was not."""

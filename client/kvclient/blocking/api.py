@@ -1,15 +1,17 @@
 """The blocking twins of the classes in `kvclient.api`, from which their signatures and docstrings are generated."""
 
 import os
+import threading
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Self
+from typing import Any, Self, TypeVar
 
 from kvproto.log_pb2 import LogReadResponse
 
 from kvclient.api.auth import Access, AsyncAuth, AuthStatus, Permission
 from kvclient.api.cluster import AsyncCluster
 from kvclient.api.history import Moment
-from kvclient.api.lease import AsyncLeaseHolder
+from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.maintenance import AsyncMaintenance, Progress
 from kvclient.api.watch import AsyncWatch
 from kvclient.blocking._base import Blocking, BlockingIterator
@@ -17,6 +19,8 @@ from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.results import Alarm, EndpointCallers, EndpointHash, Event, Member, PrefixUsage, V
+
+T = TypeVar("T")
 
 
 class Watch(BlockingIterator[Event[V]]):
@@ -70,11 +74,14 @@ class Watch(BlockingIterator[Event[V]]):
 
 
 class LeaseHolder(Blocking[AsyncLeaseHolder]):
-    """Base class of `Lease` and `Lock`: a resource that is held while its lease is alive."""
+    """Base class of leases, locks and group members: a resource that is held while its lease is alive."""
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease is still valid according to the local clock. Does not contact a server."""
+        """Whether this is acquired and not known to be lost. Does not contact a server.
+
+        It is False before the lease can expire, and a third of the TTL after a revocation or the deletion of its key.
+        """
         return self._inner.is_held
 
     @property
@@ -90,20 +97,24 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         return bool(self._inner)
 
     def __enter__(self) -> Self:
-        try:
-            self.acquire()
-        except BaseException:
-            self.release()
-            raise
+        self._use(self._inner._enter_block)
         return self
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        loss_error = self._inner.loss_error()
-        self._inner._require_keep_alive().limit_revocation_wait(exc_type)
+        block = self._inner._leave_block(threading.get_ident())
         with suppress(ClientClosed):
-            self._run(self._inner._release())
-        if loss_error is not None and exc_type is None:
-            raise loss_error
+            self._run(self._inner._release_after_block(exc_type))
+        if block.loss is not None and exc_type is None:
+            raise block.loss
+
+    def _use(self, take: Callable[[Use], Coroutine[Any, Any, T]]) -> T:
+        use = Use(threading.get_ident())
+        try:
+            return self._run(take(use))
+        except BaseException:  # Ctrl-C can arrive after `take` has succeeded, or before it has cleaned up
+            with suppress(ClientClosed):
+                self._run(self._inner._abandon(use))
+            raise
 
     def acquire(self) -> bool:
         """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
@@ -111,7 +122,8 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         Raises:
             LeaseLost: If it was lost and has not been released. The next call grants a new lease.
         """
-        return self._run(self._inner.acquire())
+        self._use(self._inner._take)
+        return True
 
     def release(self) -> None:
         """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""

@@ -1,14 +1,14 @@
 """The blocking twins of the classes in `kvclient.recipes`, from which their signatures and docstrings are generated."""
 
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import EllipsisType
-from typing import Any, Self, TypeVar
+from typing import Self, TypeVar
 
 from kvclient.api.history import Moment
-from kvclient.blocking._base import Blocking, BlockingIterator, Runner, started
+from kvclient.blocking._base import Blocking, BlockingIterator, Runner
 from kvclient.blocking.api import LeaseHolder
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration, to_wait_s
@@ -29,15 +29,11 @@ class Lock(LeaseHolder):
         with client.lock("nightly-report", ttl=10) as lock:
             write_report(token=lock.fencing_token)
 
-    Outside a `with` block, call `acquire` and `release`. Losing the lock's lease does not interrupt the thread: check
+    Outside a `with` block, call `acquire` and `release`. Losing the lock does not interrupt the thread: check
     `is_held` before each step that relies on the lock. Leaving the block raises `LeaseLost` if the lock was lost.
     """
 
     _inner: AsyncLock
-
-    def __enter__(self) -> Self:
-        self._attempt(partial(self._inner._enqueue_and_wait, wait_s=self._inner._wait_s))
-        return self
 
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
@@ -56,16 +52,7 @@ class Lock(LeaseHolder):
             FailedPrecondition: If an ordinary key lies under the lock's name.
             KvError: If a request fails, for example because the cluster is unreachable.
         """
-        return self._attempt(partial(self._inner._acquire, blocking=blocking, timeout=timeout))
-
-    def _attempt(self, take: Callable[[object], Coroutine[Any, Any, T]]) -> T:
-        owner = object()
-        try:
-            return self._run(take(owner))
-        except BaseException:  # after Ctrl-C, leave the queue before the caller closes the client
-            with suppress(ClientClosed):
-                self._run(self._inner._leave_queue(owner))
-            raise
+        return self._use(partial(self._inner._acquire, blocking=blocking, timeout=timeout))
 
     def release(self) -> None:
         """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
@@ -76,8 +63,13 @@ class Lock(LeaseHolder):
         super().release()
 
     def locked(self) -> bool:
-        """Check the local state of the lock. `is_held` also checks its lease."""
-        return self._inner.locked()
+        """Ask the cluster whether any client holds a lock of this name. `is_held` says whether this object does.
+
+        Raises:
+            FailedPrecondition: If an ordinary key lies under the lock's name.
+            KvError: If the request fails.
+        """
+        return self._run(self._inner.locked())
 
     @property
     def key(self) -> bytes:
@@ -128,7 +120,7 @@ class Election(Blocking[AsyncElection]):
     def campaign(self, value: Text, *, timeout: Duration | None = None) -> "Leadership":
         """Wait until this client is the leader. With asyncio, use `async with` or `await`.
 
-        The leadership lasts until it is released, its `with` block ends or its lease is lost.
+        The leadership lasts until it is released, its `with` block ends, its lease is lost or its key is deleted.
 
         Args:
             value: The value that observers see while this client leads, such as its address.
@@ -137,7 +129,9 @@ class Election(Blocking[AsyncElection]):
         Raises:
             NotAcquired: If another client still leads after `timeout`.
         """
-        return started(Leadership(self._inner.campaign(value, timeout=timeout), self._run))
+        leadership = Leadership(self._inner.campaign(value, timeout=timeout), self._run)
+        leadership._use(leadership._inner._campaign)
+        return leadership
 
     def leader(self) -> KeyValue | None:
         """Return the leader's key and value, or None if there are no candidates."""
@@ -223,7 +217,7 @@ class GroupWatch(BlockingIterator[dict[str, V]]):
 class GroupMember(LeaseHolder):
     """A membership, returned by `Group.join`.
 
-    If its lease is lost, as after a long pause or an outage, it logs a warning and rejoins with a new lease. It gives
+    If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. It gives
     up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`.
     """
 
@@ -234,14 +228,22 @@ class GroupMember(LeaseHolder):
         """The id under which the group lists this member."""
         return self._inner.member_id
 
+    @property
+    def is_held(self) -> bool:
+        """Whether this is a member, as far as it knows. It is False while it rejoins. Does not contact a server."""
+        return self._inner.is_held
+
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def acquire(self) -> bool:
-        """Join the group again after leaving it. Does nothing while this is a member."""
-        self._run(self._inner._join(threading.get_ident()))
-        return True
+        """Join the group again after leaving it. Does nothing while this is a member.
+
+        Raises:
+            LeaseLost: If another member has taken its id and it has not been released. The next call joins.
+        """
+        return super().acquire()
 
 
 class Group(Blocking[AsyncGroup[V]]):
@@ -265,7 +267,9 @@ class Group(Blocking[AsyncGroup[V]]):
             member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
                 process need not wait for its old lease to expire.
         """
-        return started(GroupMember(self._inner.join(data, member_id=member_id), self._run))
+        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
+        member.acquire()
+        return member
 
     def members(self) -> dict[str, V]:
         """Return each member's data by its id, in the order of joining.

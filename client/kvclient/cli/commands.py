@@ -35,7 +35,6 @@ from kvclient.cli.common import (
     preview,
     print_error,
     revision_option,
-    run_command,
     until_interrupted,
 )
 from kvclient.cli.credentials import CredentialOptions, credential_options
@@ -45,6 +44,7 @@ from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
 from kvclient.cli.members import finalize_upgrade, member
+from kvclient.cli.processes import run_command
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.model.results import Event, RangeResult
 from kvclient.model.transaction import Compare, Get, Put

@@ -3,20 +3,15 @@
 import enum
 import os
 import shutil
-import signal
-import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from types import FrameType
 from typing import Any, Final, NoReturn
 
 import click
 
 from kvclient.api.history import Moment, parse_moment
-from kvclient.blocking.api import LeaseHolder
 from kvclient.blocking.client import Client
 from kvclient.cli import diagnosis
 from kvclient.cli.credentials import CredentialOptions
@@ -235,64 +230,3 @@ def until_interrupted() -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
-
-
-class Terminated(KeyboardInterrupt):
-    """Raised on SIGTERM so that locks are released just as after Ctrl-C."""
-
-
-@contextmanager
-def raise_on_sigterm() -> Iterator[None]:
-    """Raise `Terminated` on SIGTERM within the block."""
-
-    def terminate(_signal_number: int, _frame: FrameType | None) -> NoReturn:
-        raise Terminated
-
-    previous_handler = signal.signal(signal.SIGTERM, terminate)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous_handler)
-
-
-def run_command(
-    command: Sequence[bytes],
-    environment: Mapping[str, bytes],
-    *,
-    stdin: bytes | None = None,
-    lock: LeaseHolder | None = None,
-) -> int:
-    """Run a child process. Send it SIGTERM if this process gets SIGTERM or loses `lock`.
-
-    Returns:
-        Its exit code, as a shell would report it.
-
-    Raises:
-        click.UsageError: If the command cannot be started.
-        Terminated: On SIGTERM, once the child has exited.
-        KeyboardInterrupt: On Ctrl-C, once the child has exited.
-    """
-    # Windows takes only text, and its `os.fsdecode` refuses invalid UTF-8. Elsewhere, the child gets the same bytes.
-    encoding = sys.getfilesystemencoding()
-    variables = os.environ | {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
-    try:
-        stdin_pipe = None if stdin is None else subprocess.PIPE
-        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # the user's own command
-    except OSError as error:
-        raise click.UsageError(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
-    if lock is not None:
-        threading.Thread(target=_stop_when_lost, args=(lock, child), daemon=True).start()
-    try:
-        child.communicate(stdin)
-    except KeyboardInterrupt as interrupt:
-        if isinstance(interrupt, Terminated):  # otherwise the terminal also sent SIGINT to the child
-            child.terminate()
-        child.wait()
-        raise
-    return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
-
-
-def _stop_when_lost(lock: LeaseHolder, child: "subprocess.Popen[bytes]") -> None:
-    lock.wait_until_lost()
-    if child.poll() is None:
-        child.terminate()

@@ -11,11 +11,10 @@ from kvclient.cli.common import (
     ExitCode,
     Settings,
     fail,
-    raise_on_sigterm,
-    run_command,
     until_interrupted,
 )
 from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
+from kvclient.cli.processes import interrupt_on_termination, run_while_held
 from kvclient.cli.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded
 
@@ -52,8 +51,8 @@ def join(
     """Be a member of the group NAME, with DATA, while COMMAND runs.
 
     COMMAND receives the member's id in KV_MEMBER_ID. Without COMMAND, prints that id and stays until interrupted.
-    Exits with COMMAND's exit code. A member whose lease is lost rejoins. If another has taken its id meanwhile, COMMAND
-    receives SIGTERM and the exit code is 3.
+    Exits with COMMAND's exit code. A member whose lease or key is lost rejoins, and COMMAND keeps running. If another
+    has taken its id, the exit code is 3. COMMAND is then stopped, in the same way as by kv-client lock.
 
     \b
     Example:
@@ -62,11 +61,11 @@ def join(
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
     members, code = settings.connect().group(name, ttl), 0
-    with until_interrupted(), raise_on_sigterm(), members.join(data, member_id=member_id) as member:
+    with until_interrupted(), interrupt_on_termination(), members.join(data, member_id=member_id) as member:
         if barrier:
             members.wait_for(barrier)
         if command:
-            code = run_command(command, {"KV_MEMBER_ID": member.member_id.encode()}, lock=member)
+            code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member)
         else:
             click.echo(member.member_id)
             member.wait_until_lost()

@@ -17,10 +17,9 @@ from kvclient.cli.common import (
     fail,
     parse_lease_id,
     parse_ttl,
-    raise_on_sigterm,
-    run_command,
     until_interrupted,
 )
+from kvclient.cli.processes import interrupt_on_termination, run_while_held
 from kvclient.cli.suggestions import SuggestingGroup
 from kvclient.model.arguments import to_wait_s
 
@@ -161,7 +160,12 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
     Exits with COMMAND's exit code, or with 1 if the lock is not acquired within --wait. If the lock is lost, COMMAND
-    receives SIGTERM and the exit code is 3.
+    is stopped and the exit code is 3. After SIGTERM or SIGHUP, COMMAND is stopped and the exit code is 130.
+
+    To stop COMMAND, all of its processes get SIGTERM, and SIGKILL within 5 seconds and before the lease can expire. So
+    do those that it leaves running when it exits. The lock is released once they have ended. If kv-client is killed,
+    COMMAND is stopped too, and the lock stays taken until its lease expires. Outside Linux, only COMMAND's first
+    process is stopped, and only while kv-client runs.
 
     \b
     Examples:
@@ -169,7 +173,7 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
       kv-client lock --wait 0 backup -- sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
     """
     client = settings.connect()
-    with until_interrupted(), raise_on_sigterm():
+    with until_interrupted(), interrupt_on_termination():
         _run_with_lock(client.lock(name, ttl, timeout=wait), command)
 
 
@@ -209,7 +213,7 @@ def elect(
     if listen == (value is not None):
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME")
     client = settings.connect()
-    with until_interrupted(), raise_on_sigterm():
+    with until_interrupted(), interrupt_on_termination():
         election = client.election(name, ttl)
         if value is not None:
             _run_with_lock(election.campaign(value, timeout=wait), command)
@@ -223,7 +227,7 @@ def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> None:
     with named_lock:
         if command:
             environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
-            code = run_command(command, environment, lock=named_lock)
+            code = run_while_held(command, environment, named_lock)
         else:
             click.echo(named_lock.key)
             named_lock.wait_until_lost()

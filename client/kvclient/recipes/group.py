@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import secrets
 from collections.abc import AsyncIterator, Generator
 from contextlib import suppress
@@ -9,7 +10,7 @@ from typing import Any, Final, Generic, Self
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import AsyncLeaseHolder
+from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition, KvError, LeaseLost
 from kvclient.model.arguments import Duration, to_wait_s
@@ -144,22 +145,27 @@ class AsyncGroupMember(AsyncLeaseHolder):
         """The id under which the group lists this member."""
         return self._member_id
 
+    @property
+    def is_held(self) -> bool:
+        """Whether this is a member, as far as it knows. It is False while it rejoins. Does not contact a server."""
+        return super().is_held and self._require_keep_alive().key is not None
+
     def __await__(self) -> Generator[Any, None, Self]:
         yield from self.acquire().__await__()
         return self
 
     async def __aenter__(self) -> Self:
-        return await self
-
-    async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        self._require_keep_alive().limit_revocation_wait(exc_type)
-        await self._release()
-        if self._loss is not None and exc_type is None:
-            raise self._loss
+        await self._enter_block(Use(asyncio.current_task()))
+        return self
 
     def loss_error(self) -> LeaseLost | None:
         """Return the reason that this member could not rejoin, or None."""
-        return self._loss
+        if self._loss is not None or self._rejoiner is None or self._connections.is_running(self._rejoiner):
+            return self._loss
+        return super().loss_error()  # the client was closed
+
+    def _held_until(self) -> float:
+        return math.inf if self.loss_error() is None else 0.0  # a member excludes nobody, so its work may go on
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
@@ -168,25 +174,22 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return bool((await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout)))[0])
 
     async def acquire(self) -> bool:
-        """Join the group again after leaving it. Does nothing while this is a member."""
-        await self._join(asyncio.current_task())
-        return True
+        """Join the group again after leaving it. Does nothing while this is a member.
 
-    async def _join(self, caller: object) -> None:
+        Raises:
+            LeaseLost: If another member has taken its id and it has not been released. The next call joins.
+        """
+        return await super().acquire()
+
+    async def _start(self, use: Use) -> None:
         self._reminder.dismiss()
-        if self.is_held or self._connections.is_running(self._rejoiner):
-            return
         self._loss = None
-        try:
-            lease_id = (await self._start_lease()).lease_id
-            call = calls.put(self._key, self._data, lease_id)
-            self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
-            self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
-        except BaseException as error:
-            self._require_keep_alive().limit_revocation_wait(type(error))
-            await self._release()
-            raise
-        self._group._arrivals[self] = caller
+        keep_alive = await self._start_lease()
+        call = calls.put(self._key, self._data, keep_alive.lease_id)
+        self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
+        keep_alive.follow(self._key)
+        self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
+        self._group._arrivals[self] = use.caller
 
     async def _rejoin_when_lost(self) -> None:
         name = to_printable(self._key)
@@ -195,12 +198,13 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 await (keep_alive := self._require_keep_alive()).stopped.wait()
                 loss = keep_alive.lease_lost_error()
                 logger.warning("rejoining the group as %s: %s", name, loss)
+                await keep_alive.stop(self._timeout_s)
                 if await self._rejoin({keep_alive.lease_id}):
                     logger.warning("rejoined the group as %s", name)
                 else:
                     logger.warning("not rejoining the group as %s, because another member has taken that id", name)
                     self._loss = loss
-                    await super()._release()
+                    await self._require_keep_alive().stop(self._timeout_s)
 
     async def _rejoin(self, own_leases: set[int]) -> bool:
         """Put the key on a new lease, retrying until that succeeds. Return False if it belongs to another member."""
@@ -210,12 +214,13 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 kv = await self._connections.run_unary(call, self._timeout_s)
                 if kv is not None and kv.lease not in own_leases:
                     return False
-                if not self.is_held:
+                if not self._require_keep_alive().is_held:
                     await self._start_lease()
                 own_leases.add(self.lease_id)
                 is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
                 txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
                 if (await self._connections.run_unary(calls.transaction(txn), self._timeout_s)).succeeded:
+                    self._require_keep_alive().follow(self._key)
                     return True
             except ClientClosed:
                 raise
@@ -225,8 +230,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     async def _release(self) -> None:
         self._group._arrivals.pop(self, None)
-        if self._rejoiner is not None and self._connections.is_running(rejoiner := self._rejoiner):
-            self._rejoiner = None
+        rejoiner, self._rejoiner = self._rejoiner, None
+        if rejoiner is not None and self._connections.is_running(rejoiner):
             rejoiner.cancel()
         await super()._release()
 

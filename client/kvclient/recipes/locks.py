@@ -21,7 +21,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import AsyncLeaseHolder, KeepAlive, clock
+from kvclient.api.lease import AsyncLeaseHolder, KeepAlive, Use, clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     ClusterChanged,
@@ -33,7 +33,6 @@ from kvclient.errors import (
     LeaseLost,
     NotAcquired,
     Unavailable,
-    UnknownOutcome,
 )
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
@@ -120,7 +119,7 @@ class AsyncLock(AsyncLeaseHolder):
         async with client.lock("nightly-report", ttl=10) as lock:
             await write_report(token=lock.fencing_token)
 
-    If the lock's lease is lost, the block is cancelled and `LeaseLost` is raised.
+    If the lock is lost, the block is cancelled and `LeaseLost` is raised.
     """
 
     _noun = "lock"
@@ -144,10 +143,6 @@ class AsyncLock(AsyncLeaseHolder):
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many of the contenders ahead `_blockers` must see; 0 for all
         self._create_revision = 0
-        # Threads or tasks that share this object take turns, so that it has one lease at a time.
-        self._mutex = asyncio.Lock()
-        self._mutex_owner: object | None = None
-        self._pid = os.getpid()
 
     @property
     def key(self) -> bytes:
@@ -172,14 +167,15 @@ class AsyncLock(AsyncLeaseHolder):
             raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
         return self._create_revision
 
-    @property
-    def is_held(self) -> bool:
-        """Whether the lock is acquired and its lease is still valid according to the local clock."""
-        return self._is_acquired and super().is_held
+    async def locked(self) -> bool:
+        """Ask the cluster whether any client holds a lock of this name. `is_held` says whether this object does.
 
-    def locked(self) -> bool:
-        """Check the local state of the lock. `is_held` also checks its lease."""
-        return self._is_acquired and self._pid == os.getpid()
+        Raises:
+            FailedPrecondition: If an ordinary key lies under the lock's name.
+            KvError: If the request fails.
+        """
+        holder, _ = await _find_holder(self._connections, self._queue)
+        return holder is not None
 
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
@@ -198,7 +194,7 @@ class AsyncLock(AsyncLeaseHolder):
             FailedPrecondition: If an ordinary key lies under the lock's name.
             KvError: If a request fails, for example because the cluster is unreachable.
         """
-        return await self._acquire(object(), blocking=blocking, timeout=timeout)
+        return await self._acquire(Use(asyncio.current_task()), blocking=blocking, timeout=timeout)
 
     async def release(self) -> None:
         """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
@@ -210,65 +206,57 @@ class AsyncLock(AsyncLeaseHolder):
             raise RuntimeError("cannot release a lock that has not been acquired")
         await self._release()
 
-    async def _enter(self) -> None:
-        await self._enqueue_and_wait(object(), self._wait_s)
+    async def _take(self, use: Use) -> None:
+        await self._enqueue_and_wait(use, self._wait_s)
 
-    async def _acquire(self, owner: object, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
+    async def _acquire(self, use: Use, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
         if blocking not in (True, False):
             raise TypeError(f"blocking must be True or False; to limit the wait, write acquire(timeout={blocking!r})")
         if not blocking and timeout not in (..., None, -1):
             raise ValueError("cannot specify a timeout for a non-blocking call")
         wait_s = self._wait_s if isinstance(timeout, EllipsisType) else to_wait_s(None if timeout == -1 else timeout)
         try:
-            await self._enqueue_and_wait(owner, wait_s if blocking else 0)
+            await self._enqueue_and_wait(use, wait_s if blocking else 0)
         except NotAcquired:
             return False
         return True
 
-    async def _enqueue_and_wait(self, owner: object, wait_s: float | None) -> None:
-        """Take the lock or raise. `owner` is unique to this attempt, so that its cleanup cannot undo other attempts."""
+    async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
+        """Take the lock or raise. The uses of one object take turns: each keeps `_mutex` until it is released."""
         wait_until = math.inf if wait_s is None else clock() + wait_s
-        if self._pid != os.getpid():  # a forked child contends with its parent like any other process
-            self._pid, self._mutex = os.getpid(), asyncio.Lock()
-            self._keep_alive, self._is_acquired = None, False
+        self._reset_if_forked()
         try:
             async with asyncio.timeout(wait_s):
                 await self._mutex.acquire()
         except TimeoutError:
             message = f"not acquired within {wait_s} s; this lock object is in use"
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
-        self._mutex_owner = owner
+        self._owner = use
         deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
         self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         try:
             put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
             call = _enqueue_call(self._queue, put, self._ttl_s)
             create_revision, is_alone = await keep_alive.start(self._timeout_s, call)
+            keep_alive.follow(put.key, create_revision=create_revision)
             if not is_alone:
                 await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
-            is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-            # Leaving the queue revokes the lease. After Ctrl-C or a cancellation, wait for that only briefly.
-            keep_alive.limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
-            await self._leave_queue(owner)
+            if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
+                await self._release_after_failure(error, deadline=deadline)
             raise
         self._create_revision, self._is_acquired = create_revision, True
 
     async def _release(self) -> None:
-        if self._is_acquired:
-            await self._leave_queue(self._mutex_owner)
-
-    async def _leave_queue(self, owner: object) -> None:
-        """Revoke the lease of `owner`, which deletes its key."""
-        if self._mutex_owner is not owner or self._pid != os.getpid():
+        """Revoke the lease, which deletes the key from the queue, and let the next use of this object begin."""
+        owner = self._owner
+        if self._pid != os.getpid():
             return
-        self._is_acquired = False
         try:
-            if self._keep_alive is not None:
-                await self._keep_alive.stop(self._timeout_s)
+            await super()._release()
         finally:
-            if self._mutex_owner is owner:  # after Ctrl-C, both `Lock.acquire` and `_enqueue_and_wait` get here
-                self._mutex_owner = None
+            if owner is not None and self._owner is owner:  # of two concurrent calls, only one may free the mutex
+                self._owner = None
                 self._mutex.release()
 
     async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
@@ -286,7 +274,7 @@ class AsyncLock(AsyncLeaseHolder):
                     raise
                 await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
-            if not position.kvs or position.kvs[0].key != self._stored_key:
+            if not position.kvs or (position.kvs[0].key, position.kvs[0].lease) != (self._stored_key, self.lease_id):
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
             ahead = _contenders(self._connections, self._queue, position.kvs[1:])
             is_truncated = len(position.kvs) == limit
@@ -335,7 +323,7 @@ class AsyncElection:
     def campaign(self, value: Text, *, timeout: Duration | None = None) -> "AsyncLeadership":
         """Wait until this client is the leader. With asyncio, use `async with` or `await`.
 
-        The leadership lasts until it is released, its `with` block ends or its lease is lost.
+        The leadership lasts until it is released, its `with` block ends, its lease is lost or its key is deleted.
 
         Args:
             value: The value that observers see while this client leads, such as its address.
@@ -370,17 +358,29 @@ class AsyncLeadership(AsyncLock):
     def __init__(self, connections: ConnectionManager, name: Text, **lock_options: Any) -> None:
         super().__init__(connections, name, **lock_options)
         self._reminder = Reminder("campaign() was never awaited or entered, so this client did not become the leader")
+        self._is_unclaimed = False  # whether the campaign has been won, and no `with` or `acquire` has followed yet
 
     def __await__(self) -> Generator[Any, None, Self]:
-        yield from self._enter().__await__()
+        yield from self._campaign(Use(asyncio.current_task())).__await__()
         return self
 
-    async def _enqueue_and_wait(self, owner: object, wait_s: float | None) -> None:
+    async def _campaign(self, use: Use) -> None:
+        await self._take(use)
+        self._is_unclaimed = True
+
+    async def _take(self, use: Use) -> None:
+        if self._owner is not None and self._owner.caller == use.caller:  # `with` follows its caller's own `acquire`
+            self._is_unclaimed = True
+        await super()._take(use)
+
+    async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
         self._reminder.dismiss()
-        if self.locked():  # `with` follows a campaign that has been won
+        self._reset_if_forked()
+        is_won, self._is_unclaimed = self._is_unclaimed and self._is_acquired, False
+        if is_won:
             await self._release_and_raise_if_lost()
         else:
-            await super()._enqueue_and_wait(owner, wait_s)
+            await super()._enqueue_and_wait(use, wait_s)
 
     async def proclaim(self, value: Text) -> None:
         """Show observers a new value, without a new election.
@@ -390,11 +390,13 @@ class AsyncLeadership(AsyncLock):
         """
         is_leader = Compare.create(self._stored_key) == self.fencing_token
         call = transaction(TransactionBuilder().when(is_leader).then(Put(self._stored_key, value, self.lease_id)))
-        keep_alive = self._require_keep_alive()
+        keep_alive, was_acquired = self._require_keep_alive(), self._is_acquired
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
             result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
             if result.succeeded:
                 return
+            if was_acquired:  # otherwise the lease may be that of a new campaign
+                keep_alive.lose_key()
         raise keep_alive.lease_lost_error()
 
 

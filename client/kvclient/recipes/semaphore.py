@@ -76,7 +76,7 @@ class HeldPermits(Generic[L]):
 class AsyncSemaphore:
     """The asyncio version of `Semaphore`, returned by `AsyncClient.semaphore`.
 
-    If a permit's lease is lost, the `async with` block that holds it is cancelled and `LeaseLost` is raised.
+    If a permit is lost, the `async with` block that holds it is cancelled and `LeaseLost` is raised.
     """
 
     def __init__(self, connections: ConnectionManager, name: Text, limit: int, **lock_options: Any) -> None:

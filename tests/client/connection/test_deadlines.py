@@ -82,7 +82,7 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelin
                     requests,
                     outcome,
                 )
-                assert not lock.locked()
+                assert not lock.is_held
 
 
 @pytest.mark.parametrize("pipelined", [False, True])

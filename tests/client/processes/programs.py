@@ -115,7 +115,8 @@ def child_does_not_release_the_lock():
 @scenario
 def child_contends_for_the_parents_lock():
     def child():
-        assert not lock.locked()
+        assert lock.locked()
+        assert not lock.is_held
         assert not lock.acquire(blocking=False)
 
     client = connect()

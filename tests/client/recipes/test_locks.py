@@ -123,10 +123,13 @@ def test_observer_closed_before_its_first_read_yields_nothing(connect, server):
 
 
 def test_proclaim_fails_after_losing_leadership(client):
-    with client.election("scheduler").campaign("ada") as leadership:
-        client.delete(leadership.key)
-        with pytest.raises(LeaseLost):
-            leadership.proclaim("still here")
+    leadership = client.election("scheduler", ttl=600).campaign("ada")
+    client.delete(leadership.key)
+    with pytest.raises(LeaseLost, match="was deleted or replaced"):
+        leadership.proclaim("still here")
+    assert not leadership.is_held
+    leadership.release()
+    assert client.list_leases() == ()
 
 
 @pytest.mark.parametrize("acquire_method", ["acquire", "__aenter__"])
@@ -162,7 +165,7 @@ def test_acquire_and_release_behave_like_threading_lock(client):
         assert lock.acquire(False) is False
         assert lock.acquire(timeout=0) is False
     assert held.acquire(timeout=0.01) is False
-    assert (held.locked(), held.is_held, other.locked(), queue_length(client, "door")) == (True, True, False, 1)
+    assert (held.locked(), held.is_held, other.locked(), queue_length(client, "door")) == (True, True, True, 1)
     for blocking, timeout in ((False, 1), (True, -2), (True, float("nan"))):
         with pytest.raises(ValueError, match="timeout"):
             other.acquire(blocking, timeout)

@@ -142,6 +142,10 @@ sim: setup ## Simulate 5,000 seeds and every five-node topology, and search the 
 	$(BIN)/kv-sim connectivity
 	$(BIN)/python -m tests.search run duel wide-duel --seconds 300
 
+.PHONY: outages
+outages: setup ## Search 500 new seeds for outages of whole servers and clients (20 minutes): make outages ARGS="--minutes 5"
+	$(BIN)/python -m tests.outages --seeds 500 --jobs 2 $(ARGS)
+
 .PHONY: cover
 cover: setup ## Measure the branch coverage of test-full; writes htmlcov/
 	$(BIN)/coverage erase

@@ -26,6 +26,7 @@ _Events = list[tuple[SelectorKey, int]]
 _PASS_S = 5e-5  # what a pass of the loop costs, so that timers fire even if the loop is never idle
 _JUMP_MAX_S = 0.1  # a long wait takes many looks at the other threads, so that one wrong look cannot end it
 _THREAD_POLL_S = 0.001
+_FIXED_WALL_OFFSET_S = 1.8e9
 
 _real_monotonic, _real_time, _real_clock_gettime = time.monotonic, time.time, time.clock_gettime
 
@@ -68,11 +69,15 @@ class VirtualLoop(_LoopWithClock):
     The clock stands still while another thread computes, waits for a core or waits for the disk. While a job of
     `asyncio.to_thread` sleeps, as one that calls a blocking client or a command does, the clock runs at real speed.
     The loop does not wait for other processes or for other threads' timers: such tests are marked `real_clock`.
+
+    Args:
+        start_s: Makes runs reproducible: the monotonic time to start at, with a fixed date to go with it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, start_s: float | None = None) -> None:
         super().__init__()
-        self._wall_offset_s = _real_time() - self._now
+        self._now = start_s or self._now
+        self._wall_offset_s = _FIXED_WALL_OFFSET_S if start_s else _real_time() - self._now
         self._jobs: set[asyncio.Future[Any]] = set()
 
     def wall_time(self) -> float:

@@ -55,10 +55,10 @@ class VirtualCluster(ClusterLayout):
     async def __aenter__(self) -> Self:
         self.data_dir.mkdir(parents=True, exist_ok=True)
         self._prepare_nodes()
-        self._servers = Servers(self._running_partitions(), seed=self._seed)
+        self._servers = self._create_servers()
         async with AsyncExitStack() as cleanup:
             cleanup.callback(self._servers.check)
-            cleanup.push_async_callback(self._servers.stop, self._servers.running, gracefully=False)
+            cleanup.push_async_callback(lambda: self.kill(*self.node_ids))
             for node_id in self.node_ids:
                 self._servers.start(self.config(node_id))
             await self.settled()
@@ -154,6 +154,9 @@ class VirtualCluster(ClusterLayout):
         """Wait until a node has ended with a fatal error, and return that error, which then does not fail the test."""
         await until(lambda: self._servers.failures)
         return self._servers.failures.pop(0)[1]
+
+    def _create_servers(self) -> Servers:
+        return Servers(self._running_partitions(), seed=self._seed)
 
     def _find_leader(self) -> int | None:
         return next(filter(self._servers.leads_majority, self._servers.running), None)

@@ -1,0 +1,212 @@
+"""The course of one seed: two rounds of faults and maintenance, each followed by a recovery."""
+
+import asyncio
+import logging
+import traceback
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from kvclient import KvError
+
+from kvstore.testing.cluster import NodeFailed
+from tests.outages.checks import RECOVERY_S, History, Violation
+from tests.outages.faults import DAMAGE, NUISANCES, SICKNESSES, Fault, Target
+from tests.outages.maintenance import Operator
+from tests.outages.world import World
+from tests.virtual.clock import VirtualLoop
+from tests.virtual.disk import LOG
+
+_Faults = list[tuple[int, Fault]]
+
+_ROUNDS: Final = 2
+_NOTICE_S: Final = 3.0  # how long the cluster may take to notice a fault, before it is asked for unwise changes
+_POLL_S: Final = 0.1
+
+
+class Outcome(NamedTuple):
+    """`check` is the one that has failed, or None. `history` then ends with the details."""
+
+    seed: int
+    check: str | None
+    history: str
+
+
+def run_seed(seed: int, directory: Path, *, is_verbose: bool = False) -> Outcome:
+    """Run a seed in an empty directory, on an event loop of its own."""
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(start_s=1000.0)) as runner:
+        return runner.run(_run(seed, directory, is_verbose=is_verbose))
+
+
+async def _run(seed: int, directory: Path, *, is_verbose: bool) -> Outcome:
+    history, check = History(), None
+    world = World(seed, directory, history)
+    history.add(str(world.settings))
+    with world.settings.sped_up(), _logging_to(history), suppress(NodeFailed):
+        async with world.cluster:
+            try:
+                await _search(world)
+            except* Violation as violations:
+                first: Any = violations
+                while isinstance(first, ExceptionGroup):
+                    first = first.exceptions[0]
+                check, details = first.check, str(first)
+    lines = history.format_lines(is_complete=is_verbose)
+    return Outcome(seed, check, f"{lines}\n{details}" if check else lines)
+
+
+async def _search(world: World) -> None:
+    async with asyncio.TaskGroup() as tasks:
+        background = [tasks.create_task(loop) for loop in (_keep_checking(world), *world.workload.loops())]
+        try:
+            if world.settings.has_learner:
+                await Operator(world, world.fork_rng(), [], may_rely_on_refusals=True).join(is_learner=True)
+            await asyncio.sleep(world.rng.uniform(0.5, 2))
+            for _ in range(_ROUNDS):
+                await (_sicken_any(world) if world.rng.random() < 0.15 else _sicken_minority(world))
+        finally:
+            world.history.is_closed = True
+            for task in background:
+                task.cancel()
+
+
+async def _keep_checking(world: World) -> None:
+    while True:
+        try:
+            world.cluster.check()
+        except NodeFailed as failure:
+            raise Violation("exit", "".join(traceback.format_exception(failure.__cause__, limit=-6))) from None
+        if world.history.errors:
+            raise Violation("error", world.history.errors[0])
+        world.progress.check()
+        await asyncio.sleep(_POLL_S)
+
+
+async def _sicken_minority(world: World) -> None:
+    """Require progress while a minority of the voters is sick, and maintenance goes on."""
+    rng, leader = world.fork_rng(), world.leader
+    voters = sorted(world.voters, key=lambda node_id: node_id != leader)
+    faults, nuisances = _pick_faults(rng, voters, [node_id for node_id in world.members if node_id not in voters])
+    sick = sorted({node_id for node_id, _ in faults})
+    is_steady = all(any(fault.is_steady for each, fault in faults if each == node_id) for node_id in sick)
+    world.progress.sick_nodes = len(sick)
+    async with _injecting(world, nuisances + faults) as restarters:
+        holding = asyncio.create_task(asyncio.sleep(rng.choice((2, 4, 6, 12))))
+        if is_steady := is_steady and rng.random() < 0.7:
+            await asyncio.sleep(_NOTICE_S)
+        await Operator(world, world.fork_rng(), sick, may_rely_on_refusals=is_steady).work()
+        await holding
+        await world.progress.wait_for_all()
+        world.progress.suspend()
+        if crashes := rng.random() < 0.4:
+            await _crash_all(world, restarters)
+    await _recover(world, one_by_one=crashes)
+
+
+async def _sicken_any(world: World) -> None:
+    """Require nothing but safety while any nodes are sick, and then that all of them recover."""
+    rng, members = world.fork_rng(), world.members
+    world.progress.suspend()
+    sick = rng.sample(members, rng.randint(len(members) // 2 + 1, len(members)))
+    async with _injecting(world, [(node_id, *_pick(rng, SICKNESSES, 1)) for node_id in sick]) as restarters:
+        await asyncio.sleep(rng.uniform(1, 8))
+        if crashes := rng.random() < 0.4:
+            await _crash_all(world, restarters)
+    await _recover(world, one_by_one=crashes)
+
+
+def _pick_faults(rng: Random, voters: list[int], learners: list[int]) -> tuple[_Faults, _Faults]:
+    """Return the faults of the sick nodes, and those of the healthy ones. The first voter leads, and is often sick."""
+    order = sorted(voters, key=lambda node_id: rng.random() - 0.3 * (node_id == voters[0]))
+    minority = (len(voters) - 1) // 2 if rng.random() < 0.95 else 0
+    sick = order[:minority] + [node_id for node_id in learners if rng.random() < 0.5]
+    faults = [(each, fault) for each in sick for fault in _pick(rng, (*SICKNESSES, DAMAGE), rng.choice((1, 1, 2)))]
+    return faults, [(rng.choice(order[minority:]), fault) for fault in _pick(rng, NUISANCES, rng.choice((0, 1, 1, 2)))]
+
+
+def _pick(rng: Random, faults: tuple[Fault, ...], count: int) -> list[Fault]:
+    picked = list(dict.fromkeys(rng.choices(faults, [fault.weight for fault in faults], k=count)))
+    return picked[:1] if all(fault.restarts for fault in picked) else picked
+
+
+@asynccontextmanager
+async def _injecting(world: World, faults: _Faults) -> AsyncIterator[list[asyncio.Task[None]]]:
+    """Turn faults on, one after another, and keep them on during the block. Yield those that start nodes."""
+    rng = world.fork_rng()
+    async with asyncio.TaskGroup() as tasks:
+        injections = []
+        for node_id, fault in faults:
+            await asyncio.sleep(rng.uniform(0, 1))
+            injections.append(tasks.create_task(fault.inject(Target(world, node_id, world.fork_rng()))))
+            world.progress.on_fault()
+        yield [task for task, (_, fault) in zip(injections, faults, strict=True) if fault.restarts]
+        for injection in injections:
+            injection.cancel()
+    world.history.add("the faults end")
+
+
+async def _crash_all(world: World, restarters: list[asyncio.Task[None]]) -> None:
+    rng, cluster, workload = world.fork_rng(), world.cluster, world.workload
+    for task in restarters:
+        task.cancel()
+    lagging = cluster.machine(rng.choice(world.members))
+    if is_stalled := rng.random() < 0.5:
+        world.history.add(f"{lagging}: syncs of {LOG} stall")
+    with lagging.disk.stalled(LOG) if is_stalled else nullcontext():
+        await asyncio.sleep(rng.uniform(0, 1))
+        with suppress(KvError):
+            await workload.write(workload.direct_client(lagging.node_id))
+        await asyncio.gather(*(workload.read_serializably(node_id, timeout_s=0.02) for node_id in world.members))
+        text, stop = rng.choice((("are killed", cluster.kill), ("lose power", cluster.cut_power)))
+        world.history.add(f"all nodes {text}")
+        await stop(*cluster.node_ids)
+
+
+async def _recover(world: World, *, one_by_one: bool) -> None:
+    """Start the members that are down, and require that each serves, with every acknowledged write."""
+    rng, cluster = world.fork_rng(), world.cluster
+    await cluster.kill(*(node_id for node_id in cluster.node_ids if node_id not in world.members))
+    await cluster.wait_for_stops()
+    for node_id in rng.sample(world.members, len(world.members)):
+        if not cluster.is_alive(node_id):
+            world.history.add(f"node {node_id} starts")
+            cluster.start(node_id)
+            if one_by_one:
+                await world.workload.read_serializably(node_id, timeout_s=rng.choice((0.1, 0.5, 1.5)))
+    deadline = world.now() + RECOVERY_S
+    for node_id in world.members:
+        while node_id in world.members and (problem := await _find_problem(world, node_id)) is not None:
+            if world.now() > deadline:
+                raise Violation("recovery", f"node {node_id} does not serve after {RECOVERY_S:g} s: {problem}")
+            await asyncio.sleep(2 * _POLL_S)
+    world.history.add("all nodes serve")
+    world.progress.resume()
+    await world.progress.wait_for_all()
+
+
+async def _find_problem(world: World, node_id: int) -> object:
+    client = world.workload.direct_client(node_id)
+    try:
+        await world.workload.write(client)
+        await world.workload.check_ledger(node_id)
+        if alarms := await client.maintenance.alarms():
+            return alarms
+    except KvError as error:
+        return error
+    configuration = world.configuration
+    return "a membership change is unfinished" if configuration.promoting or configuration.leaving else None
+
+
+@contextmanager
+def _logging_to(history: History) -> Iterator[None]:
+    root = logging.getLogger()
+    level = root.level
+    root.setLevel(logging.INFO)
+    root.addHandler(history)
+    try:
+        yield
+    finally:
+        root.removeHandler(history)
+        root.setLevel(level)

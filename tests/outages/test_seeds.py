@@ -1,0 +1,14 @@
+"""A fixed few seeds of the search. `make outages` tries new ones."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.outages.run import run_seed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [5, 8])
+def test_seed_has_no_outage(seed: int, tmp_path: Path) -> None:
+    outcome = run_seed(seed, tmp_path)
+    assert outcome.check is None, outcome.history

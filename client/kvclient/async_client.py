@@ -483,7 +483,7 @@ class AsyncClient(Generic[V]):
 
         Args:
             lease: A lease, or its id, whose end deletes the key.
-            ttl: Delete the key after this time, using a new lease; None for never.
+            ttl: Delete the key after this time; None for never. It gets a new lease, which ends with its last key.
 
         Raises:
             ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.

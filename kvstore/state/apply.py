@@ -45,7 +45,7 @@ from kvstore.state.results import (
     Response,
     Result,
 )
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamper
 from kvstore.state.txn import (
@@ -115,6 +115,8 @@ class Executor:
             result = yield from self._dispatch(slot, entry, command)
         except RequestRejected as error:
             result = Rejection.from_error(error)
+        if self._keyspace.index.detached_leases:
+            yield from self._end_leases_without_keys()
         if session:
             self._sessions.record(session, sequence, result)
         return TxnResponse.FromString(result.encoded) if isinstance(result, EncodedTxnResponse) else result
@@ -139,6 +141,8 @@ class Executor:
         self._alarms.charge_puts(keys, values)
         put_revisions = self._keyspace.put_each(keys, values, leases)
         self._sessions.record_puts(session, sequence, put_revisions, slot, entry.acknowledged_below)
+        if self._keyspace.index.detached_leases:
+            yield from self._end_leases_without_keys()
         yield len(keys) // 2  # a put in bulk costs about half as much as a single one
         return PutBatchResult(put_revisions)
 
@@ -155,13 +159,14 @@ class Executor:
         )
 
     def _may_attach_to_leases(self, credential: int, leases: set[int]) -> Resumable[bool]:
-        """Return whether all leases exist and the credential permits attaching keys to them."""
+        """Return whether the credential permits attaching keys to the leases, which exist and no put can end."""
         if self._auth.is_enabled:
             try:
                 yield from self._auth.authorize_leases(credential, leases)
             except AccessDenied:
                 return False
-        return all(lease in self._keyspace.leases for lease in leases)
+        table = self._keyspace.leases
+        return all(lease in table and not table.ends_with_keys(lease) for lease in leases)
 
     def _dispatch(  # noqa: C901 - a flat dispatch
         self, slot: int, entry: Entry, command: str | None
@@ -178,7 +183,8 @@ class Executor:
                 yield len(response.values) // 2 + len(entry.increment.key) // BYTES_PER_WORK_UNIT
                 return response
             case "lease_grant":
-                lease = self._keyspace.leases.grant(entry.lease_grant.ID, entry.lease_grant.TTL)
+                grant = entry.lease_grant
+                lease = self._keyspace.leases.grant(grant.ID, grant.TTL, grant.ends_with_keys)
                 return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)
             case "lease_revoke":
                 if not (yield from self._revoke(entry.lease_revoke.ID)):
@@ -265,5 +271,20 @@ class Executor:
         for keys in keyspace.lease_key_pages(lease_id):
             yield from keyspace.delete(keys)
         leases.remove(lease_id)
+        keyspace.index.detached_leases.pop(lease_id, None)
         keyspace.end_write_txn()
         return True
+
+    def _end_leases_without_keys(self) -> Resumable[None]:
+        """End the leases that have lost their last key, if they were granted so.
+
+        This follows the whole command, because a transaction may move a lease from one key to another.
+        """
+        index, leases = self._keyspace.index, self._keyspace.leases
+        while index.detached_leases:
+            lease_id, _ = index.detached_leases.popitem()
+            if leases.ends_with_keys(lease_id) and not index.lease_has_keys(lease_id):
+                leases.remove(lease_id)
+            self._budget.work += 1
+            if self._budget.work >= STEP_WORK_MIN:
+                yield self._budget.take_work()

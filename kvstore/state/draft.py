@@ -17,14 +17,14 @@ class Draft:
         keyspace: The state before the transaction.
         puts: The value and lease of each key to put.
         keys: Those keys, in the order of the operations.
-        leases: The TTL of each lease to grant, by its id.
+        leases: The TTL of each lease to grant, and whether it ends with its keys, by its id.
     """
 
     keyspace: Keyspace
     budget: CostBudget
     puts: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
     keys: list[bytes] = field(default_factory=list)
-    leases: dict[int, int] = field(default_factory=dict)
+    leases: dict[int, tuple[int, bool]] = field(default_factory=dict)
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Plan a put.
@@ -42,7 +42,8 @@ class Draft:
     def execute(self, keys: Iterable[bytes]) -> Resumable[None]:
         """Grant the planned leases, and make the puts of `keys` part of the write transaction in progress."""
         while self.leases:
-            self.keyspace.leases.grant(*self.leases.popitem())
+            lease_id, terms = self.leases.popitem()
+            self.keyspace.leases.add(lease_id, *terms)
             yield 1
         for key in keys:
             value, lease = self.puts[key]

@@ -2,6 +2,9 @@
 
 Which keys are attached to a lease is tracked elsewhere. Leases are stored on disk behind a small cache, so the database
 size quota bounds their number.
+
+A key with a TTL has a lease of its own, which is granted with `ends_with_keys`. Otherwise each rewrite of the key would
+leave a lease behind.
 """
 
 import heapq
@@ -18,6 +21,7 @@ from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
+from kvstore.system.versions import ENDS_WITH_KEYS_VERSION
 
 TTL_MIN_S: Final = 2
 """etcd's default minimum. A shorter lease would not survive a leader election."""
@@ -76,8 +80,12 @@ class Lease(NamedTuple):
 
 class _LeaseRow(NamedTuple):
     id: int
-    ttl_s: int
+    signed_ttl_s: int  # negative if the lease ends with its keys; another column would change the file format
     expires_at_ms: int  # on the lease clock
+
+    @property
+    def ttl_s(self) -> int:
+        return abs(self.signed_ttl_s)
 
 
 def lifetime_ms(ttl_s: int) -> int:
@@ -95,7 +103,7 @@ def _tick_ms(left_ms: int) -> int:
 
 def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
     """Give every lease of a database that no store is using its full TTL."""
-    rows = [(id_, ttl_s, clock_ms + lifetime_ms(ttl_s)) for id_, ttl_s, _ in LEASES.read(connection)]
+    rows = [(id_, ttl_s, clock_ms + lifetime_ms(abs(ttl_s))) for id_, ttl_s, _ in LEASES.read(connection)]
     LEASES.write(connection, rows)
 
 
@@ -122,7 +130,7 @@ class Leases:
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
-        return [Lease(id_, ttl_s) for id_, ttl_s, _ in self._read("ORDER BY id")]
+        return [Lease(id_, abs(ttl_s)) for id_, ttl_s, _ in self._read("ORDER BY id")]
 
     def ids_by_expiry(self) -> Resumable[Iterator[int]]:
         """List the leases' ids, the first to expire first. One that is granted or ends meanwhile may be left out."""
@@ -145,6 +153,11 @@ class Leases:
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._cache or self._find(lease_id) is not None
+
+    def ends_with_keys(self, lease_id: int) -> bool:
+        """Return whether the lease exists, and is to end when it loses its last key."""
+        found = self._cache.get(lease_id) or self._find(lease_id)
+        return found is not None and found.signed_ttl_s < 0
 
     def remaining_s(self, lease_id: int, *, since_batch_ms: float = 0) -> int:
         """Return the whole seconds that are left of an existing lease's TTL, allowing for a tick that is under way.
@@ -191,11 +204,16 @@ class Leases:
 
 
 class LeaseTable(Leases):
-    """The leases, with the changes that commands make to them."""
+    """The leases, with the changes that commands make to them.
+
+    Attributes:
+        version: The cluster version of the current batch.
+    """
 
     def __init__(self, database: Database, state_hash: StateHash, clock: LeaseClock) -> None:
         super().__init__(database, clock)
         self._hash = state_hash
+        self.version = 0
 
     def is_due(self, lease_id: int) -> bool:
         """Return whether the lease exists and the clock has reached its deadline."""
@@ -218,19 +236,25 @@ class LeaseTable(Leases):
             raise LeaseExists
         return max(ttl_s, TTL_MIN_S)
 
-    def grant(self, lease_id: int, ttl_s: int) -> Lease:
+    def grant(self, lease_id: int, ttl_s: int, ends_with_keys: bool = False) -> Lease:
         """Create a lease, or raise an error of `check_grant`."""
-        row = self._start(lease_id, self.check_grant(lease_id, ttl_s))
+        return self.add(lease_id, self.check_grant(lease_id, ttl_s), ends_with_keys)
+
+    def add(self, lease_id: int, ttl_s: int, ends_with_keys: bool) -> Lease:
+        """Create a lease with the TTL that `check_grant` has returned."""
+        row = self._start(lease_id, -ttl_s if ends_with_keys and self.version >= ENDS_WITH_KEYS_VERSION else ttl_s)
+        if len(self._cache) < _CACHED_MAX:  # a put with a TTL looks up the lease of the previous one
+            self._cache[lease_id] = row
         self.count += 1
         self.earliest_expiry_ms = min(self.earliest_expiry_ms, row.expires_at_ms)
         self._hash.add_event("lease granted", *row)
-        return Lease(lease_id, row.ttl_s)
+        return Lease(lease_id, ttl_s)
 
     def renew(self, lease_ids: Iterable[int]) -> Resumable[None]:
         """Restart those of the leases that exist, even if they are overdue."""
         for lease_id in lease_ids:
             if (found := self._find(lease_id)) is not None:
-                self._hash.add_event("lease renewed", lease_id, self._start(lease_id, found.ttl_s).expires_at_ms)
+                self._hash.add_event("lease renewed", lease_id, self._start(lease_id, found.signed_ttl_s).expires_at_ms)
             yield 1
 
     def remove(self, lease_id: int) -> None:
@@ -241,8 +265,9 @@ class LeaseTable(Leases):
         self.count -= 1
         self._hash.add_event("lease ended", lease_id)
 
-    def _start(self, lease_id: int, ttl_s: int) -> _LeaseRow:
-        row = self._pending[lease_id] = _LeaseRow(lease_id, ttl_s, self.clock.now_ms + lifetime_ms(ttl_s))
+    def _start(self, lease_id: int, signed_ttl_s: int) -> _LeaseRow:
+        expires_at_ms = self.clock.now_ms + lifetime_ms(abs(signed_ttl_s))
+        row = self._pending[lease_id] = _LeaseRow(lease_id, signed_ttl_s, expires_at_ms)
         if lease_id in self._cache:
             self._cache[lease_id] = row
         if len(self._pending) >= _PENDING_MAX:

@@ -140,6 +140,7 @@ class Store:
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
+        index.detached_leases.clear()  # of the history from which the index was built
         self.key_index = index
         self.applied_end = progress.applied_end
         self.timeline = Timeline(self._connection, applied_end=progress.applied_end)
@@ -325,7 +326,7 @@ class Store:
         self._budget.begin_slot()
         self._leases.clock.advance(slot, origin)
         self._stamps.begin_batch(origin)
-        self._executor.version = version
+        self._executor.version = self._leases.version = version
         self._alarms.begin_batch(batch)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:

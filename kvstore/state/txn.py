@@ -206,7 +206,7 @@ def plan_txn(
         if kind == "request_range":
             _check_revision(keyspace, operation.revision)
     planned = []
-    if draft:
+    if draft and draft.keys:
         check_planned_writes(operations, draft.keys)
         planned = [(key, len(value)) for key, (value, _) in draft.puts.items()]
     if operations:

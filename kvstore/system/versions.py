@@ -12,6 +12,9 @@ reached it. So does a new rule for applying an existing command, which must depe
 OLDEST_PEER_VERSION: Final = 12
 """A peer must support this version. Older builds wrote the same files, but apply some commands differently."""
 
+ENDS_WITH_KEYS_VERSION: Final = 12
+"""Earlier batches ignore `LeaseGrantRequest.ends_with_keys`, which an older node logs without knowing it."""
+
 
 def version_in_use(recorded: int) -> int:
     """Return the cluster version whose rules apply, given the one that a configuration records.

@@ -23,6 +23,8 @@ class BlockingProxy:
         self._client = client
 
     def __getattr__(self, name: str):
+        if name == "fencing_token":  # a semaphore's depends on the current task
+            return self._loop.call(lambda: self._client.fencing_token)
         attribute = getattr(self._client, name)
         if not callable(attribute):
             return self._wrap(attribute)

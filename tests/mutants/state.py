@@ -7,8 +7,9 @@ from typing import Final
 
 from kvstore.admin import archive
 from kvstore.state.alarms import AlarmTable
+from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
-from kvstore.state.leases import LeaseTable
+from kvstore.state.leases import Leases, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.operations.increment import IncrementRules
 from kvstore.state.retry_sessions import RetrySessions
@@ -34,6 +35,15 @@ _EDITS: Final = {
     "keeps dropped tokens on disk": Edit(Auth._drop_tokens, 'self._write("token", digest, None)', "pass"),
     "remembers a lease's old deadline": Edit(LeaseTable._start, "self._cache[lease_id] = row", "pass"),
     "remembers a lease that has ended": Edit(LeaseTable.remove, "self._cache.pop(lease_id, None)", "pass"),
+    "keeps a lease for a TTL that has lost its keys": Edit(
+        Executor._end_leases_without_keys, "leases.remove(lease_id)", "pass"
+    ),
+    "ends a lease for a TTL that still has a key": Edit(
+        Executor._end_leases_without_keys, " and not index.lease_has_keys(lease_id)", ""
+    ),
+    "forgets at a restart that a lease is for a TTL": Edit(
+        Leases._find, "_LeaseRow(*row)", "_LeaseRow(row[0], abs(row[1]), row[2])"
+    ),
     "forgets rival leaders of the lease clock at a restart": Edit(
         Store._progress_to_persist, "clock.other_ballots_end", "0"
     ),
@@ -66,4 +76,12 @@ _WRONG_RULES: Final = {
 MUTANTS += tuple(
     Mutant(description, edit, test="tests/state/differential/test_rules.py::test_extensions_do_what_their_rules_say")
     for description, edit in _WRONG_RULES.items()
+)
+
+MUTANTS += (
+    Mutant(
+        "ends a lease for a TTL that a batch of an earlier version granted",
+        Edit(LeaseTable.add, " and self.version >= ENDS_WITH_KEYS_VERSION", ""),
+        test="tests/state/test_leases.py::test_batch_of_an_earlier_version_grants_an_ordinary_lease",
+    ),
 )

@@ -63,9 +63,11 @@ class Model:
     revision: int = 1
     compacted: int = 0
     leases: dict[int, int] = field(default_factory=dict)  # id -> TTL
+    ending_with_keys: set[int] = field(default_factory=set)
 
     def apply(self, request):
         before = list(self.changes)
+        had_keys = [lease for lease in self.ending_with_keys if self.lease_keys(lease)]
         try:
             match request:
                 case PutRequest():
@@ -97,6 +99,9 @@ class Model:
         except Rejected as error:
             assert self.changes == before, "a rejected request must not write"
             return error.args[0]
+        for lease in had_keys:
+            if lease in self.leases and not self.lease_keys(lease):
+                self._revoke(lease)
         self.revision = self._latest_revision()
         return response
 
@@ -193,6 +198,8 @@ class Model:
         if request.ID in self.leases:
             raise Rejected(LEASE_EXISTS)
         self.leases[request.ID] = max(request.TTL, 2)  # etcd's minimum
+        if request.ends_with_keys:
+            self.ending_with_keys.add(request.ID)
         return LeaseGrantResponse(
             header={"revision": self._latest_revision()}, ID=request.ID, TTL=self.leases[request.ID]
         )
@@ -203,6 +210,7 @@ class Model:
     def _revoke(self, lease):
         self.changes += [Change(self.revision + 1, key, None) for key in self.lease_keys(lease)]
         del self.leases[lease]
+        self.ending_with_keys.discard(lease)
 
     def _check_range(self, request, current):
         if request.revision > current:

@@ -118,7 +118,7 @@ operations = st.recursive(non_txn_ops, lambda inner: st.one_of(non_txn_ops, txns
 txns = txns_of(operations)
 reads = st.one_of(ranges, txns_of(ranges.map(op)))
 leases = st.one_of(
-    st.builds(LeaseGrantRequest, ID=lease_ids, TTL=st.sampled_from((60, 60, 1, -1, 2**40))),
+    st.builds(LeaseGrantRequest, ID=lease_ids, TTL=st.sampled_from((60, 60, 1, -1, 2**40)), ends_with_keys=flags),
     st.builds(LeaseRevokeRequest, ID=lease_ids),
     st.builds(UpdateLeases, renew=st.lists(lease_ids, max_size=1), expire=st.lists(lease_ids, max_size=3)),
 )

@@ -6,17 +6,18 @@ written as (round, acceptor id). `to_model_format` converts a rejection to (stat
 """
 
 import pytest
-from kvproto.command_pb2 import CommandBatch, OpenRetrySession, UpdateLeases
+from kvproto.command_pb2 import CommandBatch, Increment, OpenRetrySession, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import (
     NOSPACE,
     AlarmRequest,
+    LeaseGrantRequest,
     LeaseGrantResponse,
     LeaseRevokeResponse,
     Permission,
     ResponseHeader,
 )
 
-from kvstore.state.leases import Lease
+from kvstore.state.leases import Lease, restart_leases
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import LeasesExpired, Rejection
 from tests.state.helpers import (
@@ -229,3 +230,56 @@ def test_count_sees_the_live_keys_before_its_transaction_and_needs_read_permissi
     assert run(store, request).responses[1].response_count.count == 2
     assert not Permissions([(b"a", b"e", Permission.WRITE)]).allows(request)
     assert Permissions([(b"a", b"e", Permission.READWRITE)]).allows(request)
+
+
+# Leases that end with their keys
+
+
+def key_ttl(lease_id: int) -> LeaseGrantRequest:
+    return LeaseGrantRequest(ID=lease_id, TTL=60, ends_with_keys=True)
+
+
+GRANTS = {
+    "transaction": [txn(success=[key_ttl(7), put(b"a", b"1", lease=7)])],
+    "separate grant": [key_ttl(7), put(b"a", b"1", lease=7)],
+    "increment": [Increment(key=b"a", deltas=[1], lease_if_missing=key_ttl(7))],
+}
+REMOVALS = {
+    "put": put(b"a"),
+    "put on another lease": put(b"a", lease=8),
+    "put batch": PutBatch(keys=[b"a", b"b"], values=[b"", b""]),
+    "many puts": txn(success=[put(bytes([key])) for key in b"abcdefghij"]),
+    "delete": delete(b"a"),
+    "delete of a range": delete(b"\0", b"\0"),
+    "nested delete": txn(success=[txn(success=[delete(b"a")])]),
+}
+
+
+@pytest.mark.parametrize("removal", REMOVALS)
+@pytest.mark.parametrize("how", GRANTS)
+def test_lease_for_a_ttl_ends_with_its_last_key_after_a_renewal_a_restart_and_a_restore(store, how, removal):
+    run_in_one_slot(store, grant(8), *GRANTS[how], *(put(b"other/%d" % n) for n in range(10)), UpdateLeases(renew=[7]))
+    restart_leases(store._connection, clock_ms=0)
+    store = crash_and_reopen(store)
+    assert (store.leases.all(), store.leases.remaining_s(7)) == ([Lease(7, 60), Lease(8, 60)], 59)
+    assert store.leases.due(59_000, count_max=9) == []
+    run(store, REMOVALS[removal])
+    assert (store.leases.all(), store.leases.count) == ([Lease(8, 60)], 1)
+
+
+def test_lease_for_a_ttl_lasts_while_it_has_a_key(store):
+    run(store, txn(success=[key_ttl(7), put(b"a", lease=7), put(b"b", lease=7)]))
+    for request in delete(b"a"), put(b"b", ignore_lease=True), txn(success=[delete(b"b"), put(b"c", lease=7)]):
+        run(store, request)
+        assert store.leases.all() == [Lease(7, 60)]
+    result = run(store, PutBatch(keys=[b"c", b"d"], values=[b"", b""], leases=[0, 7]))  # as if sent one by one
+    assert (to_model_format(result.rejections[1]), store.leases.all()) == (LEASE_NOT_FOUND, [])
+
+
+def test_batch_of_an_earlier_version_grants_an_ordinary_lease():
+    stores = new_store(), new_store()
+    for store, request in zip(stores, (key_ttl(7), grant(7)), strict=True):
+        apply_batches(store, CommandBatch(entries=[entry(txn(success=[request, put(b"a", lease=7)]))], version=11))
+        run(store, delete(b"a"))
+        assert store.leases.all() == [Lease(7, 60)]
+    assert stores[0].state_hash == stores[1].state_hash

@@ -200,11 +200,11 @@ def new_lease_id() -> int:
     return secrets.randbits(62) + 1
 
 
-def grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
+def grant_call(ttl_s: int, *, lease_id: int, ends_with_keys: bool = False) -> Call[LeaseStatus]:
     def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
 
-    request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease_id)
+    request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease_id, ends_with_keys=ends_with_keys)
     return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, parse, is_read=False)
 
 
@@ -221,7 +221,7 @@ def transaction(builder: TransactionBuilder[Any]) -> Call[TxnResult]:
 
     def encode(branch: list[Operation[Any]]) -> Iterator[rpc.RequestOp]:
         for ttl_s in {to_ttl_s(put.ttl) for put in branch if isinstance(put, Put) and put.ttl}:
-            yield grant_operation(ttl_s, ttl_leases.setdefault(ttl_s, new_lease_id()))
+            yield grant_operation(ttl_s, ttl_leases.setdefault(ttl_s, new_lease_id()), ends_with_keys=True)
         for operation in _add_namespace(branch, namespace):
             yield _encode_operation(builder.codec, ttl_leases, operation)
 
@@ -235,14 +235,14 @@ def transaction(builder: TransactionBuilder[Any]) -> Call[TxnResult]:
     return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=is_read, grants_leases=bool(ttl_leases))
 
 
-def grant_operation(ttl_s: int, lease_id: int) -> rpc.RequestOp:
-    return rpc.RequestOp(request_lease_grant=rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s))
+def grant_operation(ttl_s: int, lease_id: int, *, ends_with_keys: bool = False) -> rpc.RequestOp:
+    grant = rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s, ends_with_keys=ends_with_keys)
+    return rpc.RequestOp(request_lease_grant=grant)
 
 
-def granted_ttls(branch: Iterable[rpc.RequestOp]) -> dict[int, int]:
-    """Return the TTLs in seconds of the leases that a transaction's branch grants, by lease id."""
-    grants = (op.request_lease_grant for op in branch if op.HasField("request_lease_grant"))
-    return {grant.ID: grant.TTL for grant in grants}
+def grants(branch: Iterable[rpc.RequestOp]) -> dict[int, rpc.LeaseGrantRequest]:
+    """Return the lease grants of a transaction's branch, by lease id."""
+    return {op.request_lease_grant.ID: op.request_lease_grant for op in branch if op.HasField("request_lease_grant")}
 
 
 def without_grants_and_counts(txn: rpc.TxnRequest) -> rpc.TxnRequest:

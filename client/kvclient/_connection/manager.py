@@ -231,9 +231,9 @@ class ConnectionManager:
                     task.cancel()
                 await asyncio.gather(*running, return_exceptions=True)
 
-    async def grant_lease(self, lease_id: int, ttl_s: int, timeout_s: float) -> int:
+    async def grant_lease(self, lease_id: int, ttl_s: int, timeout_s: float, *, ends_with_keys: bool = False) -> int:
         """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
-        call = calls.grant_call(ttl_s, lease_id=lease_id)
+        call = calls.grant_call(ttl_s, lease_id=lease_id, ends_with_keys=ends_with_keys)
         try:
             return (await self.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
         except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
@@ -243,13 +243,14 @@ class ConnectionManager:
         """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
         deadline = monotonic() + self.context.timeout_or_default(timeout_s)
         request = cast("TxnRequest", call.request)
-        success, failure = calls.granted_ttls(request.success), calls.granted_ttls(request.failure)
+        success, failure = calls.grants(request.success), calls.grants(request.failure)
         txn = calls.without_grants_and_counts(request)
         plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
         leases, unused = success | failure, set[int]()
         try:
-            for lease_id, ttl_s in leases.items():
-                await self.grant_lease(lease_id, ttl_s, remaining_s(deadline, monotonic()))
+            for grant in leases.values():
+                left_s = remaining_s(deadline, monotonic())
+                await self.grant_lease(grant.ID, grant.TTL, left_s, ends_with_keys=grant.ends_with_keys)
             left_s = remaining_s(deadline, monotonic())
             succeeded, result = await self.run_unary(plain, left_s, is_idempotent=is_idempotent)
             unused = leases.keys() - (success if succeeded else failure)

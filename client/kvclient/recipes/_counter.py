@@ -24,7 +24,7 @@ def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
         (value,) = response.values
         return value, bool(response.overflowed)
 
-    lease = LeaseGrantRequest(ID=new_lease_id(), TTL=ttl_s) if ttl_s else None
+    lease = LeaseGrantRequest(ID=new_lease_id(), TTL=ttl_s, ends_with_keys=True) if ttl_s else None
     return Call("", Increment(key=key, deltas=[by], lease_if_missing=lease), IncrementResponse, parse, is_read=False)
 
 

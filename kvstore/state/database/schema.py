@@ -2,6 +2,7 @@
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
 - `leases`: the leases, without their keys. Only an index in memory lists keys by lease or in sorted order.
+  `ttl_s` is negated for a lease that ends with its last key.
 - `retry_sessions`, `responses`: the clients' sequence numbers and cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `authors`, `time_resets`: what it takes to read the stamps in `revisions` (`kvstore.state.stamps`).

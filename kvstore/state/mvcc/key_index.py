@@ -49,11 +49,13 @@ class KeyIndex:
     Attributes:
         memory_bytes: Estimated memory of the index.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
+        detached_leases: The leases that have lost a key, in order. It is emptied after each command.
     """
 
     def __init__(self) -> None:
         self.memory_bytes = 0
         self.last_tombstone_row = 0
+        self.detached_leases: dict[int, None] = {}
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
@@ -181,6 +183,11 @@ class KeyIndex:
         page = _first(self._leased, Interval(prefix + start, end), size)
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
 
+    def lease_has_keys(self, lease_id: int) -> bool:
+        """Return whether any key is attached to a lease."""
+        prefix = lease_id.to_bytes(len(_ZERO), signed=True)
+        return next(self._leased.irange(prefix), b"").startswith(prefix)
+
     def lease_ids(self) -> Iterator[int]:
         """Yield the id of each lease that has keys. The index may change between two of them."""
         start = b""
@@ -277,6 +284,7 @@ class KeyIndex:
     def _change_lease(self, key: bytes, old: bytes, new: bytes) -> None:
         if old != _ZERO:
             self._leased.remove(old + key)
+            self.detached_leases[int.from_bytes(old, signed=True)] = None
             self.memory_bytes -= len(key) + _LEASE_OVERHEAD_BYTES
         if new != _ZERO:
             self._leased.add(new + key)

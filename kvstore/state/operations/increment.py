@@ -56,7 +56,8 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
     header = keyspace.live_header(key)
     lease = header.lease if header else 0
     if header is None and request.HasField("lease_if_missing"):
-        lease = keyspace.leases.grant(request.lease_if_missing.ID, request.lease_if_missing.TTL).id
+        grant = request.lease_if_missing
+        lease = keyspace.leases.grant(grant.ID, grant.TTL, grant.ends_with_keys).id
     response, texts = IncrementResponse(), []
     for index, delta in enumerate(request.deltas):
         if value + delta in _VALUES:

@@ -26,7 +26,7 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
             raise LeaseExists
         draft.budget.charge_access(0)
         ttl_s = draft.keyspace.leases.check_grant(request.ID, request.TTL)
-        draft.leases[request.ID] = ttl_s
+        draft.leases[request.ID] = ttl_s, request.ends_with_keys
         return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
 
     def new_rows(self, request: LeaseGrantRequest) -> list[NewRow]:

@@ -8,6 +8,7 @@ import time
 
 import pytest
 from kvclient import AsyncClient, LeaseLost, NotFound, Put, RequestRejected
+from kvclient._connection.session.pending import PIPELINED_BYTES_MAX
 from kvclient.api.lease import CancelScope, LeaseDeadline
 from kvclient.types import Event
 
@@ -130,14 +131,15 @@ async def test_put_with_ttl_expires(endpoint):
         assert await client.list_leases() == ()
 
 
-def test_compare_and_swap_with_ttl(client):
+def test_compare_and_swap_with_ttl(request, client):
     assert client.compare_and_swap("leader", None, "ada", ttl=60) is True
     assert client.compare_and_swap("leader", None, "grace", ttl=60) is False
     assert client.compare_and_swap("leader", "ada", "grace", ttl=60) is True
     item = client.get("leader")
     assert item.value == b"grace"
     assert client.get_lease(item.lease).granted_ttl_s == 60
-    assert len(client.list_leases()) == 2, "each swap obtains a lease, and only the failed swap revokes it"
+    is_etcd = request.node.callspec.params["endpoint"] == "etcd"  # which keeps the lease of the first swap
+    assert len(client.list_leases()) == 1 + is_etcd, "the failed swap leaves no lease"
 
 
 @pytest.mark.parametrize(
@@ -247,3 +249,24 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
             await until(lambda: slow.replica.renewed_lease_ids and not silent.replica.blocked_calls)
             assert lease.is_held
             silent.replica.regain_quorum()
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=2_000_000)
+async def test_rewriting_keys_with_a_long_ttl_does_not_fill_the_store(virtual_cluster):
+    client = virtual_cluster.client()
+    for number in range(300):
+        puts = await asyncio.gather(*(client.put(f"session/{key}", "", ttl=30 * 86_400) for key in range(100)))
+        if number % 10 == 9:
+            await client.maintenance.compact(max(put.revision for put in puts), physical=True)
+    assert len(await client.list_leases()) == 100
+    await client.delete("session/", prefix=True)
+    assert not await client.list_leases()
+
+
+@pytest.mark.kv_cluster(nodes=1, max_request_bytes=4 << 20)
+async def test_lease_for_a_ttl_ends_with_a_value_that_is_too_large_for_a_batch(virtual_cluster):
+    client = virtual_cluster.client()
+    for _ in range(2):
+        await client.put("large", bytes(2 * PIPELINED_BYTES_MAX), ttl=600)
+    assert await client.list_leases() == ((await client.get("large")).lease,)

@@ -39,6 +39,7 @@ _CHANCES = {
     "CompactionRequest.revision": 1.0,
     "PutRequest.lease": 0.25,
     "lease_if_missing": 0.7,
+    "ends_with_keys": 0.5,
     "resets_time": 0.1,
     "uptime_ms": 0.1,
     "acknowledged_below": 0.3,

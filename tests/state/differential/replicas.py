@@ -9,8 +9,9 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
+from google.protobuf.message import Message
 from kvproto.command_pb2 import CommandBatch
-from kvproto.etcd.rpc_pb2 import KeyValue
+from kvproto.etcd.rpc_pb2 import KeyValue, LeaseGrantRequest
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
@@ -187,12 +188,21 @@ def all_pairs(store: Store, **options: int) -> list[KeyValue]:
     return list(store.range(get(b"\0", b"\0", **options)).kvs)
 
 
+def lease_grants(message: Message) -> Iterator[LeaseGrantRequest]:
+    if isinstance(message, LeaseGrantRequest):
+        yield message
+    for field, value in message.ListFields():
+        if field.message_type:
+            for part in [value] if isinstance(value, Message) else value:
+                yield from lease_grants(part)
+
+
 def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, list[Result]]]:
     """Apply random slots to all kinds of replica, assert that they agree, and yield each batch with its results."""
     rng = Random(seed)
     limits = SMALL_LIMITS if seed % 2 else StateLimits()
     first, *others = (kind(limits, seed) for kind in (Replica, ReopenedReplica, RebuiltReplica))
-    store, archive = first.store, None
+    store, archive, with_keys = first.store, None, set()
     archive_from = None if limits is SMALL_LIMITS else rng.randint(1, slots // 2)  # a restore has the default limits
     for slot, value in enumerate(islice(Generator(seed, store).slots(), slots)):
         if slot == archive_from:
@@ -203,6 +213,11 @@ def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, 
             where = f"seed {seed}, slot {slot}, {type(other).__name__}"
             assert other.apply(value) == results, f"the results differ at {where}: {batch}"
             assert other.store.state_hash == store.state_hash, f"the hashes differ at {where}: {batch}"
+        if batch is not None:
+            granted = {request.ID for request in lease_grants(batch)}  # such an id may be that of a new lease
+            ending = set(filter(others[0].store.leases.ends_with_keys, with_keys - granted))
+            with_keys = {pair.lease for pair in all_pairs(store, keys_only=True)}
+            assert ending <= with_keys, f"a lease has outlived its keys at seed {seed}, slot {slot}: {batch}"
         if archive is not None:
             archive.add(value, results)
         if batch is not None:

@@ -38,7 +38,7 @@ class BlockingProxy:
 
     def _wrap(self, value):
         is_async = any(cls.__name__.startswith("Async") for cls in type(value).__mro__) or hasattr(value, "__anext__")
-        return BlockingProxy(self._loop, value) if is_async else value
+        return type(self)(self._loop, value) if is_async else value
 
     def __enter__(self):
         self._loop.run(self._client.__aenter__())

@@ -172,6 +172,7 @@ def join_a_group(client) -> None:
         assert next(changes) == group.members() == group.wait_for(1) == {member.member_id: b""}
         assert not member.wait_until_lost(timeout=0)
     member.acquire()
+    assert member.is_held
     member.release()
     changes.close()
 

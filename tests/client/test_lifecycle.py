@@ -5,6 +5,7 @@ stream. The `server` fixture is the real API on a fake replica, and runs on the 
 """
 
 import asyncio
+import inspect
 import subprocess
 import sys
 import threading
@@ -12,9 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
+from kvclient.types import AsyncMirror, AsyncNamespace
 
 from tests.api.frontend.helpers import serve
+from tests.client.clients import BlockingProxy
 from tests.client.connection.session.stream_servers import ignore_batch, stream_server
+from tests.client.public_calls import USES
 from tests.client.servers import Hang, scripted_server, unused_endpoint
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until, until
@@ -357,3 +361,38 @@ def test_interrupting_main_thread_does_not_stall_wakeups():
     """Threads whose responses arrive together wake one another. KeyboardInterrupt must not break that chain."""
     with stream_server() as server:
         assert run_python(REPEATED_INTERRUPT_SCRIPT, server.endpoint) == "True True\n"
+
+
+class FromTwoLoops(BlockingProxy):
+    """Makes each asynchronous call on a new loop, which must be refused, and then on the client's loop."""
+
+    def __getattr__(self, name: str):
+        on_own_loop = super().__getattr__(name)
+        method = getattr(type(self._client), name, None)
+        if not inspect.iscoroutinefunction(method) or method in (AsyncNamespace.close, AsyncMirror.wait_for):
+            return on_own_loop  # those two use no connection, and work on any loop
+
+        def call(*arguments, **options):
+            with pytest.raises(RuntimeError, match="nothing was sent"):
+                asyncio.run(getattr(self._client, name)(*arguments, **options))
+            return on_own_loop(*arguments, **options)
+
+        return call
+
+
+@pytest.mark.slow
+def test_every_call_from_another_loop_is_refused_without_an_effect(loop):
+    """The uses end as they do on one loop: with the same number of writes, and with nothing held."""
+    revisions = []
+    for proxy in BlockingProxy, FromTwoLoops:
+        with (
+            InProcessCluster(nodes=1) as cluster,
+            proxy(loop, AsyncClient(cluster.endpoints, timeout=WAIT_S)) as client,
+        ):
+            BlockingProxy(loop, client._client).get("a")
+            for name, use in USES.items():
+                use(client)
+                revision = client.delete("", prefix=True).revision
+                assert not client.list_leases(), name
+        revisions.append(revision)
+    assert revisions[0] == revisions[1]

@@ -393,6 +393,7 @@ class AsyncLeaseHolder:
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
+        self._connections.check_loop()
         try:
             async with asyncio.timeout(to_wait_s(timeout)):
                 keep_alive = self._require_keep_alive()
@@ -456,6 +457,7 @@ class AsyncLeaseHolder:
 
     async def _take(self, use: Use) -> None:
         """Acquire the resource or raise. All uses share one acquisition, which lasts until the last block ends."""
+        self._connections.check_loop()
         self._reset_if_forked()
         async with self._mutex:
             if self._is_acquired:
@@ -491,6 +493,7 @@ class AsyncLeaseHolder:
 
     async def release(self) -> None:
         """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
+        self._connections.check_loop()
         if self._is_acquired:
             await self._release()
 

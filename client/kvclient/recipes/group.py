@@ -169,6 +169,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
+        self._connections.check_loop()
         if self._require_keep_alive().is_inherited or self._rejoiner is None:
             return True
         return bool((await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout)))[0])
@@ -275,6 +276,7 @@ class AsyncGroupWatch(AsyncIterator[dict[str, V]], Generic[V]):
 
     async def close(self) -> None:
         """End the iteration, waking any task that is waiting for a change."""
+        self._group._connections.check_loop()
         self._is_closed = True
         if self._watch is not None:
             await self._watch.close()

@@ -202,6 +202,7 @@ class AsyncLock(AsyncLeaseHolder):
         Raises:
             RuntimeError: If the lock has not been acquired, or has already been released.
         """
+        self._connections.check_loop()
         if not self._is_acquired:
             raise RuntimeError("cannot release a lock that has not been acquired")
         await self._release()
@@ -224,6 +225,7 @@ class AsyncLock(AsyncLeaseHolder):
     async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
         """Take the lock or raise. The uses of one object take turns: each keeps `_mutex` until it is released."""
         wait_until = math.inf if wait_s is None else clock() + wait_s
+        self._connections.check_loop()
         self._reset_if_forked()
         try:
             async with asyncio.timeout(wait_s):
@@ -375,6 +377,7 @@ class AsyncLeadership(AsyncLock):
 
     async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
         self._reminder.dismiss()
+        self._connections.check_loop()
         self._reset_if_forked()
         is_won, self._is_unclaimed = self._is_unclaimed and self._is_acquired, False
         if is_won:
@@ -429,6 +432,7 @@ class AsyncLeaderObserver(AsyncIterator[KeyValue | None]):
 
     async def close(self) -> None:
         """End the iteration, waking any task that is waiting for the next leader."""
+        self._connections.check_loop()
         self._is_closed = True
         if self._watch is not None:
             await self._watch.close()

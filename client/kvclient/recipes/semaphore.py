@@ -84,6 +84,7 @@ class AsyncSemaphore:
             raise ValueError(f"limit must be a positive integer, not {limit!r}")
         self._new_permit: Callable[[], AsyncLock] = lambda: _Permit(connections, name, limit=limit, **lock_options)
         self._new_permit()  # checks the arguments
+        self._connections = connections
         self._held: HeldPermits[AsyncLock] = HeldPermits(asyncio.current_task)
 
     def __bool__(self) -> bool:
@@ -111,6 +112,7 @@ class AsyncSemaphore:
         Raises:
             RuntimeError: If this object holds no permit from `acquire`.
         """
+        self._connections.check_loop()
         await self._held.take(is_block=False).release()
 
     @property

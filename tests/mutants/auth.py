@@ -43,6 +43,13 @@ MUTANTS: Final = (
         test=f"{_NON_INTERFERENCE}::test_others_see_no_trace_of_denied_calls_near_a_quota[default]",
     ),
     Mutant(
+        "lets a denied write take the room of others",
+        Edit(KvService.reject_if_too_expensive, "await self.wait_for_read_index(context)", "pass"),
+        Edit(KvService._execute, "await self.authorize(request, context)", "pass"),
+        _LEADER_COUNTS_ALL,
+        test=f"{_NON_INTERFERENCE}::test_small_denied_transaction_neither_compacts_nor_raises_nospace[1h]",
+    ),
+    Mutant(
         "counts a forwarded write against the quota although it will be denied",
         _LEADER_COUNTS_ALL,
         test="tests/replica/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-False]",

@@ -7,7 +7,7 @@ read, and it is audited.
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -43,6 +43,16 @@ async def fill(node, value_bytes: int) -> None:
         await write_as_node(node, entry(put(key, bytes(value_bytes), lease=1)))
 
 
+async def put_behind(cluster: VirtualCluster, client: RawClient, calls: list[Awaitable]) -> tuple[list, str]:
+    """Have bob put one byte while `calls` are in flight. Return their answers, and his error or an empty string."""
+    with cluster.isolated(cluster.leader):  # far too briefly for an election
+        answers = asyncio.gather(*calls)
+        await asyncio.sleep(0.03)
+        own = asyncio.ensure_future(client.call("bob", _PUT._replace(request=put(b"b/1", b"x"))))
+        await asyncio.sleep(0.05)
+    return await answers, (await own)[1]
+
+
 async def run_workload(cluster: VirtualCluster, senders: tuple[str, ...]) -> list[object]:
     """Return what others can see while bob writes, root does maintenance, and `senders` make all denied calls."""
     node = cluster.node(leader := cluster.leader)
@@ -50,25 +60,26 @@ async def run_workload(cluster: VirtualCluster, senders: tuple[str, ...]) -> lis
     await client.set_up(node)
     await fill(node, 100_000)
     await write_as_node(node, entry(put(b"other", bytes(100_000))))
-    seen: list[object] = []
+    states: list[object] = []
+    errors: list[str] = []
 
     def observe() -> None:
         leases = [lease.id for lease in store.leases.all()]
         state = store.revision, store.compacted_revision, store.alarms.all(), leases, store.auth.revision
-        if state not in seen[-2:]:
-            seen.append(state)
+        if state not in states[-1:]:
+            states.append(state)
 
     async def run(cases: list[Case]) -> None:
         for case in cases:
-            own = _PUT._replace(request=put(b"b/1", b"x"))
-            *_, (_, status) = await asyncio.gather(
-                *(client.call(user, case) for user in senders), client.call("bob", own)
-            )
-            seen.append(status)
+            _, status = await put_behind(cluster, client, [client.call(user, case) for user in senders])
+            errors.append(status)
 
+    observe()
     stop_observing = node.add_apply_listener(observe)
-    await run(DENIED_CASES)
+    for case in DENIED_CASES:
+        await asyncio.gather(*(client.call(user, case) for user in senders))
     asking_for_room = [case for case in DENIED_CASES if "rewrite" in case.name or "large" in case.name]
+    await run(asking_for_room)
     async with client.started("root", _BACKUP) as backup:
         await backup.readexactly(100_000)
         await run(asking_for_room)
@@ -76,8 +87,8 @@ async def run_workload(cluster: VirtualCluster, senders: tuple[str, ...]) -> lis
     await write_as_node(node, entry(CompactionRequest(revision=5)))
     await run(asking_for_room)
     stop_observing()
-    changes = [store.range(get(b"\0", b"\0", keys_only=True, revision=r)).kvs[:] for r in (5, 50, store.revision)]
-    return [*seen, changes, node.configuration().voters, cluster.leader == leader]
+    changes = [store.range(get(b"\0", b"\0", keys_only=True, revision=r)).kvs[:] for r in (5, 30, store.revision)]
+    return [*states, errors, changes, node.configuration().voters, cluster.leader == leader]
 
 
 @pytest.mark.slow
@@ -180,9 +191,9 @@ async def test_small_denied_transaction_neither_compacts_nor_raises_nospace(tmp_
         node, client = cluster.node(cluster.leader), RawClient(port_of(cluster, cluster.leader))
         await client.set_up(node)
         await fill(node, 1 << 20)
-        denied, (_, status) = await asyncio.gather(
-            client.call("nobody", _TXN._replace(request=REWRITE_ALL)),
-            client.call("bob", _PUT._replace(request=put(b"b/1", b"x"))),
+        await asyncio.sleep(5)  # the nodes finish writing it
+        (denied,), status = await put_behind(
+            cluster, client, [client.call("nobody", _TXN._replace(request=REWRITE_ALL))]
         )
         assert is_denial(denied)
         assert (status, node.store.compacted_revision, node.store.alarms.all()) == ("", 0, [])

@@ -34,7 +34,7 @@ from kvstore.recovery.replica import is_state_marked_corrupt, load_configuration
 from kvstore.replica.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
-from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.errors import StateCorrupt, StateUnusable, UnknownCommand
 from kvstore.state.store import Store
 
 _CLUSTER_ID_BYTES: Final = 8
@@ -78,7 +78,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
             write_backup(copy, backup)
         except StateCorrupt as error:
             raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
-        except StateUnusable as error:
+        except (StateUnusable, UnknownCommand) as error:
             raise AdminError(f"cannot recover from {state_db}: {error}") from error
     return summary
 

@@ -407,7 +407,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     for slot, vote in sorted(recovered.accepted.items()):  # before any vote, so that the earlier release still starts
         if queue_steps.any_step_in(_batches_in([vote.value])):
-            raise StateFormatError(queue_steps.refusal(slot, revision=store.revision))
+            raise StateFormatError(queue_steps.refusal(slot))
     # Only after a restore, the loss of the log or an upgrade. A crash never shortens the log.
     if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards

@@ -73,10 +73,10 @@ class KeyNotFound(RequestRejected):
 
 
 class UnknownOperation(RequestRejected):
-    """A transaction has an operation from a newer release."""
+    """A transaction has an operation from another release."""
 
     code = Code.FAILED_PRECONDITION
-    message = "kvstore: this node does not know an operation of the transaction; upgrade the cluster"
+    message = "kvstore: this node does not know an operation of the transaction; use a client of the cluster's release"
 
 
 class UpgradePending(RequestRejected):

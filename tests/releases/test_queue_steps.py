@@ -8,12 +8,17 @@ jobs whose values name their states. The archive's base has those, and its segme
 """
 
 from pathlib import Path
+from threading import Event
 
 import pytest
 from kvclient import Client
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import RequestOp, TxnRequest
 
+from kvstore.admin.archiver import Archiver
+from kvstore.admin.errors import AdminError
+from kvstore.admin.quorum_loss import salvage
+from kvstore.admin.urls import Location
 from kvstore.state.errors import UnknownCommand
 from tests.e2e.clusters import kv_admin
 from tests.releases.make_fixture import start
@@ -64,6 +69,8 @@ def test_directory_with_a_step_still_to_apply_is_refused_with_advice(files, node
     (files / "crashed").rename(node.directory)
     node.start("--id=1", f"--peers=1={node.peer_address}")
     assert "SIGTERM" in node.wait_exit(status=2)
+    with pytest.raises(AdminError, match="SIGTERM"):
+        salvage(node.directory, files / "salvaged.db")
 
 
 @with_steps
@@ -72,7 +79,9 @@ def test_archiver_takes_a_base_after_steps_that_cannot_be_replayed(files, node):
     start(node)
     with Client(node.client_address, timeout=WAIT_S) as client:
         client.put("other/new", "new")
-    kv_admin("archive", node.client_address, files / "archive", "--once", "--base-hours=1000000")
+        archiver = Archiver(client, Location(str(files / "archive")), base_interval_s=1e10, keep_s=1e10)
+        archiver.run(Event(), once=True)
+    assert not archiver.report.problems, "an operator would delete a file that is reported as damaged"
     node.stop()
     node.wipe()
     restore(files / "archive", node)

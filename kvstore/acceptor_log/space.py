@@ -95,6 +95,10 @@ class DiskSpace:
         usage = self._volume.usage()
         return usage.free_bytes + usage.reserve_bytes
 
+    def spare_bytes(self) -> int:
+        """Return by how much the node's files can grow before it is low on space; negative if it is."""
+        return self.available_bytes - self._free_min_bytes
+
     def check(self) -> str | None:
         """Return why a running node is low on space, if it is, and allocate or release the reserve. Call this often."""
         usage = self._volume.usage()

@@ -396,12 +396,12 @@ class Service:
         elif context.policy is not Policy.PUBLIC:
             self._backend.store.auth.permissions(context.credential)  # raises without a valid login
 
-    async def _delete_compacted_rows(self, context: Context) -> None:
+    async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""
         store = self._backend.store
 
         def try_to_delete_all() -> Resumable[bool]:
-            while store.collect_garbage(rows_max=_GC_STEP_ROWS):
+            while store.collect_garbage(rows_max=_GC_STEP_ROWS) or (and_vacuum and store.vacuum()):
                 if store.is_garbage_collection_blocked:
                     return False
                 yield _GC_STEP_ROWS

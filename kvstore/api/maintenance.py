@@ -130,8 +130,9 @@ class MaintenanceService(Service):
                 response.alarms.append(alarm)
         return response
 
-    async def defragment(self, _request: DefragmentRequest, _context: Context) -> DefragmentResponse:
-        """Do nothing, because the node vacuums its database incrementally in the background."""
+    async def defragment(self, _request: DefragmentRequest, context: Context) -> DefragmentResponse:
+        """Wait until this node has freed the space of compacted history, which it also does unasked."""
+        await self._delete_compacted_rows(context, and_vacuum=True)
         return DefragmentResponse()
 
     async def downgrade(self, request: DowngradeRequest, _context: Context) -> DowngradeResponse:

@@ -19,13 +19,16 @@ class Overloaded(Exception):
 class HistoryRetention:
     """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off.
 
-    `quiet_seconds` extends `seconds` for as long as the history costs little; `AutoCompactor` has the limits.
-    With `yields_to_quota`, less is retained if a quota is near; see `kvstore.replica.early_compaction`.
+    `kvstore.replica.compaction` has the rule.
+
+    Attributes:
+        quiet_bytes: History of up to this size is kept however old it is.
+        yields_to_quota: Less than the minimum is kept while the history exceeds its budget.
     """
 
     seconds: float | None = None
     revisions: int | None = None
-    quiet_seconds: float | None = None
+    quiet_bytes: int = 0
     yields_to_quota: bool = False
 
     def __post_init__(self) -> None:

@@ -3,11 +3,14 @@
 Replicas collect garbage at their own pace, so their databases differ in size and cannot each check a quota when they
 apply a command. Instead, the leader measures its own database and writes the remaining room into each batch.
 `kvstore.state.alarms` charges the commands to that room, with the same result on every replica.
+
+Compacted rows do not count, up to the size of the quota again. Garbage collection can therefore yield to writes and
+wait for a backup, and a compaction makes room at once.
 """
 
 from collections.abc import Collection, Iterable, Iterator
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
@@ -16,6 +19,7 @@ from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.write_queue import ProposedBatch
 from kvstore.state.auth import Auth
+from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.put_batch import split_entry
 from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import Store
@@ -23,61 +27,116 @@ from kvstore.state.store import Store
 # With this much room, batches carry no limit and the database is measured only now and then, which saves time.
 _AMPLE_ROOM_BYTES: Final = 256 << 20
 _MEASURE_INTERVAL_S: Final = 0.1
+_HISTORY_SHARE_MIN: Final = 1 / 64  # of a quota; discarding less would prevent an undo, and free next to nothing
+
+
+class Room(NamedTuple):
+    """What each quota has left: infinite without one, and negative beyond it."""
+
+    database_bytes: float
+    index_bytes: float
+
+
+class HistoryLimit(NamedTuple):
+    """A limit on the history's size in the database or in the key index."""
+
+    history: HistorySize
+    bytes_max: float
 
 
 class Quota:
-    """Limits the size of the database and the memory of the key index."""
+    """Limits the size of the database and the memory of the key index.
+
+    Attributes:
+        history_bytes_min: The smallest budget that the history can get; infinite if it has none.
+    """
 
     def __init__(self, config: ReplicaConfig, store: Store) -> None:
         self._config = config
         self._store = store
+        self._database_bytes, self._index_bytes = config.quota_bytes or inf, config.index_quota_bytes or inf
+        self._history_share_min = _HISTORY_SHARE_MIN if config.history.yields_to_quota else inf
+        self.history_bytes_min = self._history_share_min * min(self._database_bytes, self._index_bytes)
         self._ample_until = -inf
-        self._size_bytes = 0  # as last measured
+
+    def room(self) -> Room:
+        """Measure what the applied slots leave of the quotas."""
+        store, quota_bytes = self._store, self._database_bytes
+        garbage_bytes = store.key_index.history_in_database.garbage_bytes(store.compacted_revision)
+        used_bytes = store.size_in_use_bytes() - min(garbage_bytes, quota_bytes)
+        return Room(quota_bytes - used_bytes, self._index_bytes - store.index_size_in_use_bytes())
+
+    def history_budgets(self) -> list[HistoryLimit]:
+        """Return the budgets that the history might exceed: half of what the current keys leave of each quota.
+
+        There are none during NOSPACE. Writes are refused anyway, and the operator may want to undo what caused it.
+        """
+        if not any(map(self._is_exceeded, self._smallest_budgets())) or self._has_alarm():
+            return []
+        compacted = self._store.compacted_revision
+        return [
+            HistoryLimit(history, max((room_bytes + history.kept_bytes(compacted)) / 2, bytes_min))
+            for (history, bytes_min), room_bytes in zip(self._smallest_budgets(), self.room(), strict=True)
+        ]
+
+    def is_short_of_collection(self) -> bool:
+        """Return whether garbage has used up half of the space that it can take before writes are refused."""
+        index, compacted = self._store.key_index, self._store.compacted_revision
+        return index.history_in_database.garbage_bytes(
+            compacted
+        ) > self._database_bytes / 2 or index.history_in_index.garbage_bytes(compacted) > max(
+            self.room().index_bytes, 0
+        )
+
+    def _smallest_budgets(self) -> tuple[HistoryLimit, HistoryLimit]:
+        index, share = self._store.key_index, self._history_share_min
+        return (
+            HistoryLimit(index.history_in_database, share * self._database_bytes),
+            HistoryLimit(index.history_in_index, share * self._index_bytes),
+        )
+
+    def _is_exceeded(self, limit: HistoryLimit) -> bool:
+        return limit.history.kept_bytes(self._store.compacted_revision) > limit.bytes_max
+
+    def _has_alarm(self) -> bool:
+        return any(alarm.alarm == NOSPACE for alarm in self._store.alarms.all())
 
     def limit(self, batch: CommandBatch, *, unapplied: Collection[ProposedBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
-        has_alarm = store.alarms.active and any(alarm.alarm == NOSPACE for alarm in store.alarms.all())
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
-        if has_alarm and not any(map(_may_end_alarm, unapplied)):
+        if store.alarms.active and self._has_alarm() and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
-        room_bytes = self.room_bytes(unapplied, now)
-        if room_bytes == inf:
+        if now < self._ample_until:
             return
-        batch.quota_room.member_id = node_id_of(config.acceptor_id) if config.raises_quota_alarm else 0
-        batch.quota_room.size_bytes = max(0, int(room_bytes))
-
-    def room_bytes(self, unapplied: Collection[ProposedBatch], now: float) -> float:
-        """Return what the next batch may add, which is infinite while no quota is near."""
-        config, store = self._config, self._store
-        index_quota = inf if config.index_quota_bytes is None else config.index_quota_bytes
-        if store.key_index.memory_bytes > index_quota and store.index_size_in_use_bytes() > index_quota:
-            return 0
-        if config.quota_bytes is None or now < self._ample_until:
-            return inf
-        self._size_bytes = store.size_in_use_bytes()
-        room_bytes = config.quota_bytes - self._size_bytes
-        if room_bytes >= _AMPLE_ROOM_BYTES:
+        room = self.room()
+        if min(room) >= _AMPLE_ROOM_BYTES:
             self._ample_until = now + _MEASURE_INTERVAL_S
-            return inf
-        return room_bytes - self.bytes_of((entry for each in unapplied for entry in each.batch.entries), unapplied)
+        of_database, of_index = self._smallest_budgets()
+        if room.index_bytes < 0:
+            batch.quota_room.SetInParent()
+            can_yield = self._is_exceeded(of_index)
+        elif room.database_bytes < _AMPLE_ROOM_BYTES:
+            batch.quota_room.size_bytes = max(0, int(room.database_bytes) - self._added_bytes(unapplied))
+            can_yield = self._is_exceeded(of_database)
+        else:
+            return
+        # Only an operator ends the alarm, so it is not raised while room may come back without one.
+        if config.raises_quota_alarm and not (can_yield or store.has_garbage):
+            batch.quota_room.member_id = node_id_of(config.acceptor_id)
 
-    def bytes_of(self, entries: Iterable[Entry], unapplied: Collection[ProposedBatch]) -> int:
-        """Estimate what entries will add, leaving out those that will be denied (Permission first).
+    def _added_bytes(self, unapplied: Collection[ProposedBatch]) -> int:
+        """Estimate what batches will add, leaving out the entries that will be denied (Permission first).
 
         A node that has yet to learn of a revocation still forwards such entries.
         """
         auth, index = self._store.auth, self._store.key_index
+        entries: Iterable[Entry] = (entry for each in unapplied for entry in each.batch.entries)
         # A follower can apply a new permission, and accept a write that needs it, before the leader has applied it.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
             entries = _without_denied(entries, auth)
         return sum(added_bytes(entry, index) for entry in entries)
-
-    def used_shares(self) -> tuple[float, float]:
-        """Return the used fractions of the database's quota, as `room_bytes` last measured it, and of the index's."""
-        config, index_bytes = self._config, self._store.index_size_in_use_bytes()
-        return self._size_bytes / (config.quota_bytes or inf), index_bytes / (config.index_quota_bytes or inf)
 
 
 def _without_denied(entries: Iterable[Entry], auth: Auth) -> Iterator[Entry]:

@@ -38,7 +38,6 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
-from kvstore.replica.early_compaction import EarlyCompactor
 from kvstore.replica.handover import Handover, best_successor
 from kvstore.replica.health import Health
 from kvstore.replica.leases import LeaseManager
@@ -130,20 +129,20 @@ class Replica:
         self._reads = LinearizableReads(config)
         self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max)
         self._checkpointing_since = inf
+        quota = Quota(config, store)
         self._maintenance = MaintenanceScheduler(
             config,
             store,
+            quota,
             first_slot=paxos.status().first_slot,
             log_bytes=log_bytes,
             time_ms=lambda: clock.agreed_ms(self.membership.configuration) if clock else None,
         )
-        quota = Quota(config, store)
-        self.early_compactor = EarlyCompactor(quota, store)
+        self.compactor = self._maintenance.compactor
         self._proposals = Proposals(
             paxos,
             self.writes,
             quota,
-            self.early_compactor,
             config=config,
             log_queue=self.log_queue,
             stopwatch=Stopwatch(paxos, store, downtime),
@@ -260,10 +259,10 @@ class Replica:
         self.health.on_log_sync(now - self.log_queue.syncing_since, now)
         self.log_queue.on_synced(now)
 
-    def on_state_checkpointed(self, _now: float) -> None:
+    def on_state_checkpointed(self, now: float) -> None:
         """Report that the job of the last `CheckpointState` step has ended."""
+        self._maintenance.end_checkpoint(now, duration_s=now - self._checkpointing_since)
         self._checkpointing_since = inf
-        self._maintenance.end_checkpoint()
 
     @property
     def has_unapplied_slots(self) -> bool:
@@ -425,7 +424,8 @@ class Replica:
             yield Respond(responses)
         if leadership is not None:  # last, so that clients have their results before they hear of the change
             self._router.on_leadership_changed(now)
-            self._maintenance.on_leadership_changed(now, has_leader=leadership.leader is not None)
+            has_leader = leadership.leader is not None
+            self._maintenance.on_leadership_changed(now, has_leader=has_leader, is_leader=self._paxos.is_leader)
             self._check_at = -inf  # at once, because an embedded store may be open only for a moment
             yield ReportLeadership(leadership)
         if not (self.store.is_slot_partly_applied or self.store.is_checkpointing):
@@ -441,12 +441,11 @@ class Replica:
             self._applier.on_configuration_persisted()
         elif self.store.applied_end >= configuration_slot:
             maintenance.needs_checkpoint = True
-        needs_room = now < self._proposals.waiting_until
-        if needs_room or now >= maintenance.due_at:
+        if now >= maintenance.due_at:
             first_slot = maintenance.prepare_truncation()
             if first_slot is not None and first_slot > self._paxos.status().first_slot:
                 self.log_queue.truncate(first_slot)
-            maintenance.run_due(now, needs_room=needs_room)  # collects garbage and commits
+            maintenance.run_due(now)  # collects garbage and commits
         # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
         if maintenance.needs_checkpoint and self.log_queue.syncing_since >= now:
             self._checkpointing_since = now
@@ -561,6 +560,8 @@ class Replica:
         size_bytes = self._applier.apply()
         timers.apply.observe(timers.clock() - started_at)
         self._maintenance.on_applied(now, size_bytes=size_bytes)
+        if self._maintenance.has_history_grown:
+            self._check_at = -inf
         self._proposals.stopwatch.on_decided(decided, now)
         self._leases.send_replies()
 

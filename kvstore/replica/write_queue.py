@@ -4,7 +4,7 @@ The limits count client requests, of which an entry may hold several.
 """
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -129,17 +129,6 @@ class WriteQueue:
                         add_entry().CopyFrom(entry)
             self.request_count -= item.request_count
         return taken if taken.request_count else None
-
-    def next_entries(self) -> Iterator[Entry]:
-        """Yield the entries of the batch that `take` would return."""
-        requests = size_bytes = 0
-        for item in self._items:
-            if item.is_wanted:
-                is_first = not requests
-                requests, size_bytes = requests + item.request_count, size_bytes + item.size_bytes
-                if (requests > self._requests_max or size_bytes > self._bytes_max) and not is_first:
-                    return
-                yield from [item.entry] if isinstance(item, Write) else item.entries
 
     def take_received_forwards(self) -> list[ReceivedForward]:
         """Dequeue all forwards, for a node that is not the leader to reject."""

@@ -24,10 +24,8 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.early_compaction import EarlyCompactor
 from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.log_queue import LogQueue
-from kvstore.replica.maintenance import GC_INTERVAL_S
 from kvstore.replica.quota import Quota
 from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied
 from kvstore.replica.stopwatch import Stopwatch
@@ -286,7 +284,6 @@ class Proposals:
         paxos: Paxos,
         writes: WritePipeline,
         quota: Quota,
-        early_compactor: EarlyCompactor,
         *,
         config: ReplicaConfig,
         log_queue: LogQueue,
@@ -297,45 +294,30 @@ class Proposals:
         self._paxos = paxos
         self._writes = writes
         self._quota = quota
-        self._early_compactor = early_compactor
         self._log_queue = log_queue
-        self.waiting_until = -inf  # while the next batch waits for room, when to look again
         self._config = config
         self._next_batch_number = 1
         self.stopwatch = stopwatch
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     def next_proposal_at(self) -> float:
-        """Return until when the queued writes wait for their batch to grow, or for room."""
+        """Return until when the queued writes wait for their batch to grow."""
         if not self._paxos.proposal_capacity:
             return inf
         in_flight = sum(proposal.request_count for proposal in self.in_flight.values())
-        due_at = self._writes.queue.due_at(
+        return self._writes.queue.due_at(
             in_flight=in_flight,
             round_trip_s=self._paxos.round_trip_timeout_s,
             is_log_syncing=self._log_queue.syncing_since < inf,
         )
-        return max(due_at, self.waiting_until)
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
         while self.next_proposal_at() <= now:
-            if self._config.history.yields_to_quota and not self._make_room(now):
-                return
             if (proposal := self._writes.queue.take(now)) is None:
                 return
             self._quota.limit(proposal.batch, unapplied=self.in_flight.values(), now=now)
             self.propose(proposal, now)
-
-    def _make_room(self, now: float) -> bool:
-        """Propose a compaction if a quota calls for one. Return whether the next batch may be proposed now."""
-        compactor = self._early_compactor
-        compaction = compactor.poll(self._writes.queue.next_entries, unapplied=self.in_flight.values(), now=now)
-        if compaction is not None:
-            self.propose_entries([compaction], now)
-        if compactor.is_waiting:
-            self.waiting_until = now + GC_INTERVAL_S
-        return bool(self._paxos.proposal_capacity) and not compactor.is_waiting
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""

@@ -6,7 +6,7 @@ import os
 import re
 import tomllib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -40,7 +40,7 @@ WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
 
 _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
-_QUIET_RETENTION_S = 28 * 24 * 3600.0
+_QUIET_HISTORY_MIB = 32  # at most 200,000 rows, which add about half a second to a start
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
@@ -203,9 +203,9 @@ class ServerConfig:
     auto_compaction: HistoryRetention = setting(
         None,
         RETENTION_HELP
-        + "  [default: {periodic} (4 weeks if small and quiet), or {revision} revisions; less near a quota]".format_map(
-            _DEFAULT_RETENTION_BY_MODE
-        ),
+        + f" By default, more is kept while all of it fits in {_QUIET_HISTORY_MIB} MiB, and less while it exceeds "
+        "half of what the current keys leave of a quota."
+        + "  [default: {periodic}, or {revision} revisions]".format_map(_DEFAULT_RETENTION_BY_MODE),
         name="auto_compaction_retention",
         metavar="DURATION|N",
     )
@@ -519,14 +519,13 @@ def _check_has_no_peers(data_dir: Path) -> None:
 
 
 def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
-    is_default = not retention
-    quiet_s = _QUIET_RETENTION_S if is_default else None
-    retention = retention or _DEFAULT_RETENTION_BY_MODE[mode]
+    if not retention:
+        default = _parse_retention(mode, _DEFAULT_RETENTION_BY_MODE[mode])
+        return replace(default, quiet_bytes=_QUIET_HISTORY_MIB << 20, yields_to_quota=True)
     if mode == "revision":
         if not retention.isdecimal():
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
-        return HistoryRetention(revisions=int(retention) or None, yields_to_quota=is_default)
+        return HistoryRetention(revisions=int(retention) or None)
     if retention.isdecimal():
         return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
-    seconds = parse_duration(retention, flag="--auto-compaction-retention")
-    return HistoryRetention(seconds=seconds or None, quiet_seconds=quiet_s, yields_to_quota=is_default)
+    return HistoryRetention(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)

@@ -155,7 +155,7 @@ class NodeMetrics(Collector):
         for name, description, value in (
             ("etcd_server_leader_changes_seen", "Elections whose winner this node has seen.", node.leader_changes),
             ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
-            ("kvstore_early_compactions", "Compactions proposed to stay below a quota.", replica.early_compactor.count),
+            ("kvstore_early_compactions", "Compactions proposed to stay below a quota.", replica.compactor.early_count),
             ("kvstore_log_commits", "Log commits, each synced to disk.", log.commits),
             ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", node.dropped_messages),
         ):
@@ -192,12 +192,14 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
 
 
 def _store_metrics(store: Store) -> Iterator[Metric]:
+    history_bytes = store.key_index.history_in_database.kept_bytes(store.compacted_revision)
     yield from _gauges(
         ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", "Database size without free pages.", store.size_in_use_bytes()),
         ("etcd_debugging_mvcc_current_revision", "Current revision.", store.revision),
         ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
         ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),
+        ("kvstore_history_size_bytes", "Estimated size of old values and deletions.", history_bytes),
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.leases.count),
         ("kvstore_auth_enabled", "1 if authentication is enabled.", store.auth.is_enabled),

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import ExitStack, aclosing, closing
 from functools import partial
-from typing import Final, assert_never
+from typing import assert_never
 
 from kvproto.etcd.rpc_pb2 import NOSPACE
 from kvproto.log_pb2 import LogReadResponse
@@ -71,8 +71,6 @@ logger = logging.getLogger(__name__)
 
 _Entries = tuple[DecidedEntry, ...]
 
-_LOG_INTERVAL_S: Final = 60.0
-
 _APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
@@ -91,7 +89,7 @@ class Node(ClientRequests):
         log: The replica's acceptor log.
         transport: Carries messages to other nodes.
         release_disk_reserve: Called when the disk is full; returns whether it freed any space.
-        room_bytes: Returns by how much the node's files can grow before it refuses writes.
+        room_bytes: Returns by how much the node's files can grow before it is low on disk space.
         on_snapshot_offer: Called with a peer whose log lacks slots that this node needs.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
         limits: The limits on request size, operations per transaction and database size.
@@ -158,8 +156,7 @@ class Node(ClientRequests):
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
         self._has_nospace_alarm = False
-        self._logged_early_compactions = 0
-        self._log_early_compaction_at = 0.0
+        self._has_compacted_early = False
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
         self._corrupt_alarm_decided = asyncio.Event()
@@ -286,19 +283,6 @@ class Node(ClientRequests):
         else:
             sizes = {"database_bytes": self.store.size_bytes(), "index_bytes": self.store.key_index.memory_bytes}
             logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
-
-    def _report_early_compactions(self, now: float) -> None:
-        """Log them at most once a minute. A small quota under load causes several a second."""
-        compactor, store = self.replica.early_compactor, self.store
-        count = compactor.count - self._logged_early_compactions
-        if not count or now < self._log_early_compaction_at:
-            return
-        self._logged_early_compactions, self._log_early_compaction_at = compactor.count, now + _LOG_INTERVAL_S
-        fields = {"revision": compactor.revision, "compactions": count, "index_bytes": store.key_index.memory_bytes}
-        logger.warning(
-            "compacted history early to stay below a quota; raise the quota to keep more",
-            extra=fields | {"database_bytes": store.size_bytes()},
-        )
 
     # Leadership
 
@@ -480,12 +464,14 @@ class Node(ClientRequests):
                 self._send(())  # only the messages that were delayed
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
-            self._report_changes(now)
+            self._report_changes()
 
-    def _report_changes(self, now: float) -> None:
+    def _report_changes(self) -> None:
         if self.replica.health.status is not self.health:
             self._report_health()
-        self._report_early_compactions(now)
+        if self.replica.compactor.early_count and not self._has_compacted_early:
+            self._has_compacted_early = True
+            logger.warning("compacting history early to stay below a quota; raise the quota to keep more")
         if self._awaits_promotion and not self.status().is_learner:
             self._awaits_promotion = False
             logger.info("promoted to voter")

@@ -259,7 +259,7 @@ class Server(PeerHandler):
             log,
             transport,
             release_disk_reserve=self.disk_space.release_reserve,
-            room_bytes=partial(self._room_bytes, store),
+            room_bytes=self.disk_space.spare_bytes,
             on_snapshot_offer=fetcher.offer,
             election_timeout_s=timeout_s,
             limits=limits,
@@ -432,12 +432,6 @@ class Server(PeerHandler):
         else:
             logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
             self._fail(error)
-
-    def _room_bytes(self, store: Store) -> int:
-        """Return by how much the database can grow before the disk is nearly full or the quota is reached."""
-        room_bytes = self.disk_space.available_bytes - self._config.disk_free_min_bytes
-        quota_bytes = self._config.quota_bytes
-        return room_bytes if quota_bytes is None else min(room_bytes, quota_bytes - store.size_in_use_bytes())
 
     def _report_room_for_snapshot(self, problem: str | None) -> None:
         self._started_node().set_impairment(Impairment.NO_ROOM_FOR_SNAPSHOT, problem)

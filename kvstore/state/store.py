@@ -54,7 +54,7 @@ from kvstore.state.errors import (
 from kvstore.state.leases import LeaseClock, Leases, LeaseTable
 from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberSet, MemberTable
-from kvstore.state.mvcc.garbage_collection import GarbageCollector
+from kvstore.state.mvcc.garbage_collection import GarbageCollector, ScatteredWrites
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
 from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
@@ -106,7 +106,7 @@ class Store:
         applied_end: The first slot that has not been applied.
         sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
         durable_end: `applied_end` as of the last `checkpoint`. Earlier slots survive a power loss.
-        history_version: Changes whenever rows of the history may have been deleted or replaced.
+        scattered_writes: What garbage collection and vacuuming have cost. Whoever sets its limit must clear it.
         is_slot_partly_applied: Whether `apply_in_steps` is paused.
         is_checkpointing: Whether the store is between `begin_checkpoint` and `end_checkpoint`, and so can only be read.
     """
@@ -124,13 +124,14 @@ class Store:
         self.is_slot_partly_applied = False
         self.is_checkpointing = False
         self._checkpointer: Checkpointer | None = None
-        self.history_version = 0
+        self._load_count = 0
+        self.scattered_writes = ScatteredWrites()
         self._row_observer: Callable[[bytes, int], None] | None = None
         self._find_unlogged: Callable[[range], Unlogged] | None = None
         self.load_database(connection)
 
     def _load(self, index: KeyIndex | None) -> None:
-        self.history_version += 1
+        self._load_count += 1
         progress = read_progress(self._connection)
         self._hash = StateHash(bytes.fromhex(progress.state_hash))
         self._rows = HistoryTable(self._connection, self._hash, next_row_id=progress.next_row_id)
@@ -161,7 +162,9 @@ class Store:
             compacted_revision=progress.compacted_revision,
         )
         resume_row = int(read_meta_value(self._connection, _GC_RESUME_ROW) or 0)
-        self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision, resume_row=resume_row)
+        self._gc = GarbageCollector(
+            self._keyspace, self.scattered_writes, gc_revision=progress.gc_revision, resume_row=resume_row
+        )
         self.changes = ChangeReader(self._database, self._keyspace, self._gc)
         self._budget = CostBudget(self._keyspace, self._gc)  # limits how much a batch may read and return
         self._sessions = RetrySessions(
@@ -217,6 +220,11 @@ class Store:
     def compacted_revision(self) -> int:
         """The oldest readable revision, or 0 before the first compaction."""
         return self._keyspace.compacted_revision
+
+    @property
+    def history_version(self) -> tuple[int, int]:
+        """Rises whenever rows of the history may have been deleted or replaced."""
+        return self._load_count, self._gc.step_count
 
     @property
     def is_blocked_by_corruption(self) -> bool:
@@ -527,12 +535,11 @@ class Store:
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
-        if self.is_slot_partly_applied or self.is_checkpointing or not self._gc.has_garbage:
+        if not (self._gc.has_garbage and self._may_free_space):
             return self._gc.has_garbage
         if self._is_garbage_collection_paused and not ignore_pause:
             return True
         assert not self._is_applying, "garbage collection before end_applying"
-        self.history_version += 1
         with self._transaction():
             self._gc.step(rows_max)
             if self._gc.resume_row:
@@ -547,19 +554,15 @@ class Store:
         return self._gc.has_garbage
 
     @property
-    def is_garbage_pinned(self) -> bool:
-        """Whether a pinned revision keeps all of those rows from being deleted."""
-        return self._gc.is_blocked
-
-    @property
-    def is_being_copied(self) -> bool:
-        """Whether the sender of a snapshot has asked for a pause of garbage collection."""
-        return bool(self._gc.paused_by)
+    def _may_free_space(self) -> bool:
+        return not (self.is_slot_partly_applied or self.is_checkpointing or self.scattered_writes.is_at_limit)
 
     @property
     def is_garbage_collection_blocked(self) -> bool:
-        """Whether `collect_garbage` can delete no more until a read or a checkpoint in progress has finished."""
-        return self._gc.is_blocked or self._is_garbage_collection_paused or self.is_checkpointing
+        """Whether `collect_garbage` and `vacuum` must wait for a read, a snapshot or a checkpoint."""
+        if self.is_checkpointing or self.scattered_writes.is_at_limit:
+            return True
+        return self._gc.has_garbage and (self._gc.is_blocked or self._is_garbage_collection_paused)
 
     def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
         """Delete no row until `owner` resumes collection, or `size_in_use_bytes` exceeds `size_bytes_max`."""
@@ -573,11 +576,16 @@ class Store:
     def _is_garbage_collection_paused(self) -> bool:
         return bool(self._gc.paused_by) and self.size_in_use_bytes() <= self._gc.paused_size_bytes_max
 
-    def vacuum(self, *, pages_max: int) -> bool:
+    def vacuum(self, *, pages_max: int = 16) -> bool:
         """Release up to `pages_max` free pages to the file system, and return whether more remain."""
+        pages = self._database.excess_free_pages()
+        if not pages or not self._may_free_space:
+            return pages > 0
         assert not self._is_applying, "vacuum before end_applying"
         with self._transaction():
-            return self._database.vacuum(pages_max)
+            self._database.vacuum(min(pages, pages_max))
+        self.scattered_writes.count += min(pages, pages_max)  # each may move a page into a gap
+        return pages > pages_max
 
     def size_bytes(self) -> int:
         """Return the size of the database, including free pages but not the WAL."""

@@ -28,7 +28,7 @@ _NON_INTERFERENCE: Final = "tests/api/auth/test_non_interference.py"
 _COST_TEST: Final = (
     f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
 )
-_LEADER_COUNTS_ALL: Final = Edit(Quota.bytes_of, "entries = _without_denied(entries, auth)", "pass")
+_LEADER_COUNTS_ALL: Final = Edit(Quota._added_bytes, "entries = _without_denied(entries, auth)", "pass")
 
 MUTANTS: Final = (
     Mutant(
@@ -53,11 +53,6 @@ MUTANTS: Final = (
         "counts a forwarded write against the quota although it will be denied",
         _LEADER_COUNTS_ALL,
         test="tests/replica/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-False]",
-    ),
-    Mutant(
-        "compacts for a forwarded write although it will be denied",
-        _LEADER_COUNTS_ALL,
-        test="tests/replica/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-True]",
     ),
     Mutant(
         "measures a write before it is authorized",

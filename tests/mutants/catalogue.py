@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants import (
     auth,
+    compaction,
     consensus,
     corruption,
     durability,
-    early_compaction,
     flow_control,
     holders,
     leases_and_locks,
@@ -33,7 +33,7 @@ _MODULES = (
     auth,
     consensus,
     durability,
-    early_compaction,
+    compaction,
     flow_control,
     corruption,
     replication,

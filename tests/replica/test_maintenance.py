@@ -3,8 +3,7 @@
 A store's `applied_end`, `sqlite_committed_end` and `durable_end` are the first log slots that it has not yet applied,
 committed to SQLite and synced to disk, respectively.
 
-`CounterSampler` records a counter periodically, and `poll` returns a recorded value once it is `age_s` seconds old.
-Throughout, `next_deadline` is the time at which an object next has work to do, or infinity if it has none.
+`next_deadline` is the time at which an object next has work to do, or infinity if it has none.
 """
 
 from contextlib import closing
@@ -12,13 +11,13 @@ from math import inf
 from pathlib import Path
 
 import pytest
-from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.acceptor_log.directory import open_state_read_only
 from kvstore.paxos.types import Slot
 from kvstore.replica import maintenance
-from kvstore.replica.config import RETAIN_ALL, HistoryRetention, ReplicaConfig
-from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollectionScheduler, MaintenanceScheduler
+from kvstore.replica.config import HistoryRetention
+from kvstore.replica.maintenance import GarbageCollectionScheduler, MaintenanceScheduler
+from kvstore.replica.quota import Quota
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.store import Store
@@ -27,73 +26,8 @@ from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen,
 from tests.state.helpers import put as put_request
 
 
-def test_sampler_returns_samples_once_old_enough() -> None:
-    sampler = CounterSampler(age_s=8.0)
-    assert sampler.poll(100.0, counter=10) is None
-    assert sampler.next_deadline == 101.0  # it takes eight samples per `age_s`
-    assert sampler.poll(100.9, counter=15) is None
-    assert sampler.poll(101.0, counter=20) is None
-    assert sampler.poll(107.9, counter=30) is None
-    assert sampler.next_deadline == 108.0
-    assert sampler.poll(108.0, counter=40) == 10
-    assert sampler.poll(108.5, counter=50) is None
-    assert sampler.poll(109.0, counter=60) == 20
-
-
-def test_sampler_does_not_count_a_pause() -> None:
-    sampler = CounterSampler(age_s=8.0)
-    sampler.poll(100.0, counter=10)
-    sampler.resume(paused_s=20.0)
-    assert sampler.poll(127.9, counter=50) is None
-    assert sampler.poll(128.0, counter=60) == 10
-
-
-def test_sampler_returns_old_sample_after_long_pause() -> None:
-    sampler = CounterSampler(age_s=8.0)
-    sampler.poll(100.0, counter=10)
-    assert sampler.poll(1000.0, counter=90) == 10
-    assert sampler.poll(1000.0, counter=90) is None
-
-
-def poll(compactor: AutoCompactor, now: float, revision: int, compacted: int = 0) -> int | None:
-    return compactor.poll(now, revision=revision, compacted_revision=compacted)
-
-
-def test_periodic_compaction() -> None:
-    compactor = AutoCompactor(HistoryRetention(seconds=80.0))
-    assert poll(compactor, now=0.0, revision=10) is None
-    assert poll(compactor, now=10.0, revision=20) is None
-    assert poll(compactor, now=79.0, revision=30) is None
-    assert poll(compactor, now=80.0, revision=40) == 10
-    assert poll(compactor, now=90.0, revision=50) == 20
-
-
-def test_revision_is_compacted_only_once() -> None:
-    compactor = AutoCompactor(HistoryRetention(seconds=8.0))
-    assert [poll(compactor, now=float(now), revision=10) for now in range(20)].count(10) == 1
-    assert all(poll(compactor, now=float(now), revision=100, compacted=100) is None for now in range(20, 40))
-
-
-def test_revision_compaction_advances_in_steps() -> None:
-    compactor = AutoCompactor(HistoryRetention(revisions=50_000))
-    compacted = [
-        revision for revision in range(0, 100_000, 10) if poll(compactor, now=0.0, revision=revision) is not None
-    ]
-    # Each step is a tenth of the number of revisions to retain.
-    assert compacted == [55_000, 60_000, 65_000, 70_000, 75_000, 80_000, 85_000, 90_000, 95_000]
-
-
-def test_retain_all_never_compacts() -> None:
-    compactor = AutoCompactor(RETAIN_ALL)
-    assert poll(compactor, now=1e9, revision=10**9) is None
-
-
-def test_new_leader_repeats_a_compaction_that_was_not_applied() -> None:
-    compactor = AutoCompactor(HistoryRetention(seconds=8.0))
-    poll(compactor, now=0.0, revision=10)
-    assert poll(compactor, now=8.0, revision=20) == 10
-    compactor.resume(paused_s=0.0)
-    assert poll(compactor, now=8.1, revision=30) == 10
+def new_collector(store: Store) -> GarbageCollectionScheduler:
+    return GarbageCollectionScheduler(store, Quota(replica_config(), store))
 
 
 def test_frequent_elections_delay_neither_compaction_nor_session_expiry() -> None:
@@ -129,9 +63,7 @@ def test_garbage_collection_outpaces_writes_and_resumes_after_restart() -> None:
     store = new_store()
     apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
     # The first collector is abandoned unfinished after three runs, as by a restart. The second must finish in ten.
-    for restart, (collector, steps_max) in enumerate(
-        ((GarbageCollectionScheduler(store), 3), (GarbageCollectionScheduler(store), 10))
-    ):
+    for restart, (collector, steps_max) in enumerate(((new_collector(store), 3), (new_collector(store), 10))):
         for step in range(steps_max):
             collector.run_due(float(step))
             apply_batches(
@@ -151,13 +83,14 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
             store.commit_to_sqlite()
     run(store, compact(store.revision))
     store.disable_automatic_checkpoints()
-    scheduler, now = MaintenanceScheduler(replica_config(), store, first_slot=Slot(0), log_bytes=0), 0.0
+    config, now = replica_config(), 0.0
+    scheduler = MaintenanceScheduler(config, store, Quota(config, store), first_slot=Slot(0), log_bytes=0)
     while scheduler.due_at < inf:
         scheduler.run_due(now)
         now += 1.0
-    assert scheduler.needs_checkpoint
-    scheduler.begin_checkpoint()()
-    scheduler.end_checkpoint()
+        if scheduler.needs_checkpoint:
+            scheduler.begin_checkpoint()()
+            scheduler.end_checkpoint(now, duration_s=0.0)
     assert store.durable_end == store.applied_end
     size_bytes, wal_bytes = ((tmp_path / name).stat().st_size for name in ("state.db", "state.db-wal"))
     assert size_bytes < 500_000
@@ -168,7 +101,7 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
 def test_garbage_collection_pauses_between_steps() -> None:
     store = new_store()
     apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(1000)))
-    collector = GarbageCollectionScheduler(store)
+    collector = new_collector(store)
     collector.run_due(0.0)
     assert collector.next_deadline == inf
     run(store, compact(1001))
@@ -182,7 +115,7 @@ def test_garbage_collection_pauses_between_steps() -> None:
 
 def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> None:
     store = new_store()
-    collector = GarbageCollectionScheduler(store)
+    collector = new_collector(store)
     apply_batches(store, batch(entry(put_request(b"k"))), batch(entry(put_request(b"k"))), batch(entry(compact(3))))
     collector.run_due(0.0)
     assert [change.revision for change in store.changes.read(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3]
@@ -234,32 +167,37 @@ def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
     assert leader.times_put("k") == 1
 
 
-QUIET = HistoryRetention(seconds=8.0, quiet_seconds=800.0)
-
-
-@pytest.mark.parametrize(
-    ("writes_per_s", "has_room", "kept_s"),
-    [(1, True, 800), (1000, True, 100), (100_000, True, 8), (1, False, 8)],
-    ids=["quiet", "limited by revisions", "busy", "large"],
-)
-def test_history_is_kept_longer_while_it_costs_little(writes_per_s: int, has_room: bool, kept_s: int) -> None:
-    compactor, compacted = AutoCompactor(QUIET, lambda: has_room), 0
-    for now in range(1, 3000):
-        compacted = poll(compactor, now, now * writes_per_s, compacted) or compacted
-        assert min(now, kept_s) <= now - compacted / writes_per_s <= kept_s * 9 / 8 + 8
-
-
-@pytest.mark.parametrize(
-    ("quotas", "is_compacted"), [({}, False), ({"quota_bytes": 2 << 20}, True), ({"index_quota_bytes": 400}, True)]
-)
-def test_extra_history_gives_way_to_the_quotas(quotas: dict[str, int], is_compacted: bool) -> None:
+def test_collection_keeps_up_with_a_compaction_before_every_step() -> None:
     store = new_store()
-    run(store, PutRequest(key=b"k", value=bytes(1 << 20)))
-    config = ReplicaConfig(acceptor_id=1, incarnation=1, history=QUIET, **quotas)
-    scheduler = MaintenanceScheduler(config, store, first_slot=0, log_bytes=0)
-    scheduler.on_leadership_changed(0.0, has_leader=True)
-    commands = [command for now in range(20) for command in scheduler.take_due_commands(now)]
-    assert [command.compaction.revision for command in commands] == ([2] if is_compacted else [])
+    collector = new_collector(store)
+    for step in range(50):
+        apply_batches(store, batch(entry(put_request(b"k")), entry(compact(store.revision + 1))))
+        collector.run_due(step / 200)
+    assert sum(line.startswith('INSERT INTO "revisions"') for line in dump(store)) < 10
+
+
+def deletions_per_checkpoint(*, every: int, write_s: float) -> list[int]:
+    """Collect every n-th of 6,000 rows of 8 kB, on a disk that takes `write_s` for a scattered write."""
+    store, keys = new_store(), [b"%d" % number for number in range(6000)]
+    apply_batches(store, batch(*(entry(put_request(key, bytes(8000))) for key in keys)))
+    apply_batches(store, batch(*(entry(put_request(key)) for key in keys[::every])))
+    run(store, compact(store.revision))
+    collector, now, counts = new_collector(store), 0.0, []
+    while store.has_garbage:
+        now = max(now, collector.next_deadline)
+        if collector.run_due(now) and store.has_garbage:
+            counts.append(store.scattered_writes.count)
+            duration_s = counts[-1] * write_s
+            collector.on_checkpointed(now := now + duration_s, duration_s=duration_s)
+            assert collector.next_deadline >= now + duration_s
+            assert store.is_garbage_collection_blocked, "a client's request must not shorten the pause"
+    return counts
+
+
+def test_pace_of_collection_follows_the_disk_and_the_scatter() -> None:
+    assert deletions_per_checkpoint(every=1, write_s=1 / 120) == []
+    assert set(deletions_per_checkpoint(every=10, write_s=1 / 120)) == {32}
+    assert deletions_per_checkpoint(every=10, write_s=1e-5) == [32, 64, 128, 256]
 
 
 def test_short_runs_finish_a_long_pass_of_garbage_collection() -> None:

@@ -116,16 +116,19 @@ def test_parse_peers_sorts_and_strips() -> None:
     assert str(parse_peers("1=[::1]:1")[1]) == "[::1]:1"  # type: ignore[index]
 
 
+BY_DEFAULT: dict[str, Any] = {"quiet_bytes": 32 << 20, "yields_to_quota": True}
+
+
 @pytest.mark.parametrize(
     ("settings", "retention"),
     [
-        ({}, HistoryRetention(seconds=3600, quiet_seconds=28 * 86400, yields_to_quota=True)),
+        ({}, HistoryRetention(seconds=3600, **BY_DEFAULT)),
         ({"auto_compaction_retention": "1h"}, HistoryRetention(seconds=3600)),
         ({"auto_compaction_retention": "72"}, HistoryRetention(seconds=72 * 3600)),
         ({"auto_compaction_retention": "1h30m"}, HistoryRetention(seconds=5400)),
         ({"auto_compaction_retention": "0.5s250ms"}, HistoryRetention(seconds=0.75)),
         ({"auto_compaction_retention": "0"}, HistoryRetention()),  # auto-compaction is off
-        ({"auto_compaction_mode": "revision"}, HistoryRetention(revisions=1_000_000, yields_to_quota=True)),
+        ({"auto_compaction_mode": "revision"}, HistoryRetention(revisions=1_000_000, **BY_DEFAULT)),
         ({"auto_compaction_mode": "revision", "auto_compaction_retention": "1000"}, HistoryRetention(revisions=1000)),
         ({"auto_compaction_mode": "revision", "auto_compaction_retention": "0"}, HistoryRetention()),
     ],

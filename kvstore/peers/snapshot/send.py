@@ -3,8 +3,9 @@
 Nothing is written to disk or cached. A worker thread reads and verifies the next frame while this one is being sent.
 
 A transfer pauses garbage collection, and one to a peer also keeps the log from being truncated, because the peer needs
-the slots that follow the snapshot. Each of the two may use a quarter of the node's remaining room, and lapses if the
-receiver stops reading. The transfer then fails instead of the node.
+the slots that follow the snapshot. Each of the two may use a quarter of the disk's spare space, and lapses if the
+receiver stops reading. The transfer then fails instead of the node. So it does before a leader would refuse writes
+because of its garbage (`Quota.is_short_of_collection`).
 """
 
 import asyncio
@@ -63,7 +64,7 @@ class SnapshotSender:
     Args:
         name: Identifies this run of this node among all runs of the cluster's nodes.
         connect: Opens a connection to the committed state, which any thread may use.
-        room_bytes: Returns by how much the node's files can grow before it refuses writes; negative if it does.
+        room_bytes: Returns by how much the node's files can grow before it is low on disk space; negative if it is.
         on_corruption: Called if the state turns out to be corrupt.
         frame_rows_max: Limit on the rows in a frame.
     """
@@ -135,7 +136,7 @@ class SnapshotSender:
 
     @property
     def _history_version(self) -> str:
-        return f"{self._name}/{self._store.history_version}"
+        return "{}/{}.{}".format(self._name, *self._store.history_version)
 
     async def _read_frames(self, request: pb.SnapshotRequest | None) -> AsyncGenerator[Frame, None]:
         version = self._history_version

@@ -29,7 +29,7 @@ from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import address_of, machine_of, machines_of_peers
-from kvstore.sim.engine.disk import FREE_MIN_BYTES, SimulatedDisk
+from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.peer_calls import (
@@ -315,7 +315,7 @@ class Machine:
             process.replica,
             name=f"{log.acceptor_id}/{log.identity.incarnation}",
             connect=self.state_file.connect,
-            room_bytes=lambda: self.disk.space.available_bytes - FREE_MIN_BYTES,
+            room_bytes=self.disk.space.spare_bytes,
             on_corruption=_fail_on_corruption,
             post=process.post,
             run_blocking=run_in_simulated_thread,

@@ -161,16 +161,18 @@ class Database:
             return False
         return True
 
-    def vacuum(self, pages_max: int) -> bool:
-        """Release up to `pages_max` free pages in the caller's transaction, and return whether more remain."""
+    def excess_free_pages(self) -> int:
+        """Return how many free pages are worth releasing."""
         if self._pragma("auto_vacuum") != _INCREMENTAL_VACUUM:
-            return False
+            return 0
         free = self._pragma("freelist_count")
-        excess = free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE
+        return max(0, free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE)
+
+    def vacuum(self, pages: int) -> None:
+        """Release free pages in the caller's transaction."""
         with self.translated_errors():
-            for _ in range(min(pages_max, excess)):
+            for _ in range(pages):
                 self.connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
-        return excess > pages_max
 
     def size_bytes(self) -> int:
         """Return the size of all pages, which excludes the WAL."""

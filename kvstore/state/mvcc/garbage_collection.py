@@ -4,7 +4,10 @@ A *pinned* revision is one that a running read still needs.
 """
 
 from dataclasses import dataclass
+from math import inf
 
+from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES
 from kvstore.state.mvcc.keyspace import Keyspace
 
 _GC_BYTES_MAX = 8 << 20
@@ -18,6 +21,40 @@ class _Pass:
     next_row: int
     first_row_of_revision: int
     row_id_end: int
+
+
+class ScatteredWrites:
+    """Estimates how many separate writes to the disk the next checkpoint needs for what was deleted.
+
+    Rows lie in the order of their ids, and adjacent pages take one write. Deleting a few rows from each of many pages
+    is therefore what costs most, and on a volume that limits the writes per second, it could stall a node for long.
+
+    Attributes:
+        limit: The `count` at which garbage collection and vacuuming stop.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.limit = inf
+        self._pages: set[tuple[int, int]] = set()
+
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether nothing more may be deleted."""
+        return self.count >= self.limit
+
+    def add_row(self, row: int, size_bytes: int) -> None:
+        """Count a deleted row, assuming that its neighbours are of similar size."""
+        shift = (PAGE_BYTES // 2 // size_bytes).bit_length()  # such a page holds at least 2 ** shift rows
+        page, pages = row >> shift, self._pages
+        if (shift, page) not in pages:
+            pages.add((shift, page))
+            self.count += 1 - ((shift, page - 1) in pages) - ((shift, page + 1) in pages)
+
+    def clear(self) -> None:
+        """Start again after a checkpoint."""
+        self.count = 0
+        self._pages.clear()
 
 
 class GarbageCollector:
@@ -34,13 +71,17 @@ class GarbageCollector:
         gc_revision: Revision of the last completed pass.
         resume_row: The row at which a pass continues after a restart, or 0 if no pass is unfinished.
         first_intact_revision: Reads at this revision or a later one still find all the rows that they need.
+        step_count: The steps that may have deleted rows.
     """
 
-    def __init__(self, keyspace: Keyspace, *, gc_revision: int, resume_row: int) -> None:
+    def __init__(self, keyspace: Keyspace, writes: ScatteredWrites, *, gc_revision: int, resume_row: int) -> None:
+        self.step_count = 0
+        self._writes = writes
         self.gc_revision = gc_revision
         self.resume_row = resume_row
         self.first_intact_revision = keyspace.compacted_revision  # an interrupted pass may have deleted older rows
         self._keyspace = keyspace
+        keyspace.index.on_collected(gc_revision)
         self._pass: _Pass | None = None
         self.paused_by: set[object] = set()
         self.paused_size_bytes_max = 0
@@ -64,10 +105,11 @@ class GarbageCollector:
         return self._pass is None and self._keyspace.oldest_pinned_revision() <= self.gc_revision
 
     def step(self, rows_max: int) -> None:
-        """Examine up to `rows_max` rows, or fewer if they are large. The caller provides the transaction."""
+        """Examine up to `rows_max` rows, or fewer if large or scattered. The caller provides the transaction."""
         if self._pass is None:
             self._pass = self._begin()
         if self._pass is not None:
+            self.step_count += 1
             self._collect(self._pass, rows_max)
 
     def _begin(self) -> _Pass | None:
@@ -89,16 +131,18 @@ class GarbageCollector:
         rows = self._keyspace.rows
         page = rows.page(current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
         lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
-        garbage, size = [], 0
+        garbage, size, revision, writes = [], 0, 0, self._writes
+        writes_max = inf if writes.is_at_limit else writes.limit  # a command that must collect does not stop
         for key, header in page:
-            if header.previous:
+            if header.previous in lengths:
                 garbage.append(header.previous)
+                size += lengths[header.previous]
+                writes.add_row(header.previous, ROW_OVERHEAD_BYTES + 2 * len(key) + lengths[header.previous])
             if not header.version and header.row < current.first_row_of_revision:
                 garbage.append(header.row)
                 self._keyspace.index.remove_tombstone(key, header.row)
-            current.next_row = header.row + 1
-            size += lengths.get(header.previous, 0)
-            if size >= _GC_BYTES_MAX:
+            current.next_row, revision = header.row + 1, header.revision
+            if size >= _GC_BYTES_MAX or writes.count >= writes_max:
                 break
         rows.delete(garbage)
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
@@ -107,3 +151,4 @@ class GarbageCollector:
         if not page or current.next_row >= current.row_id_end:
             self.gc_revision, self.resume_row = current.revision, 0
             self._pass = None
+        self._keyspace.index.on_collected(max(self.gc_revision, revision - 1))

@@ -280,8 +280,8 @@ class HistoryTable:
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
         """Return the value length of each given row that still exists. No checksums are verified."""
         self.flush()
-        # The SQL expression yields a number even if corruption has changed the column's type.
-        return dict(self._select("SELECT t.id, ifnull(value_length + 0, 0)", rows))
+        # The SQL expression yields a length even if corruption has changed the column's type.
+        return dict(self._select("SELECT t.id, ifnull(value_length & 0xffffffff, 0)", rows))
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
         if len(rows) == 1:

@@ -18,6 +18,7 @@ from typing import Final
 from sortedcontainers import SortedList
 
 from kvstore.state.intervals import Interval
+from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES, HistorySize
 
 _KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""
@@ -50,12 +51,15 @@ class KeyIndex:
         memory_bytes: Estimated memory of the index.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
         detached_leases: The leases that have lost a key, in order. It is emptied after each command.
+        history_in_database: The size of the rows that are superseded, and of tombstones.
+        history_in_index: The part of `memory_bytes` that deleted keys take. It still counts those created again.
     """
 
     def __init__(self) -> None:
         self.memory_bytes = 0
         self.last_tombstone_row = 0
         self.detached_leases: dict[int, None] = {}
+        self.history_in_database, self.history_in_index = HistorySize(), HistorySize()
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
@@ -211,6 +215,8 @@ class KeyIndex:
         shard = self._shards[hash(key) % _SHARDS]
         old = shard.get(key)
         is_live = header[_VERSION] != _ZERO
+        if old is not None:  # a tombstone without a predecessor is from a compacted revision
+            self._count_history(key, old, header)
         if old is not None and old[_VERSION] == _ZERO:
             self._subtract_deleted_bytes(old, key)
         if not is_live:
@@ -233,9 +239,22 @@ class KeyIndex:
         if header[_LEASE] != old_lease:
             self._change_lease(key, old_lease, header[_LEASE])
 
-    def update_live_key_with_same_lease(self, key: bytes, header: bytes) -> None:
+    def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
+        """Count the row that `header` supersedes, unless that is a tombstone, and `header`'s own if it is one."""
+        row_bytes, revision = ROW_OVERHEAD_BYTES + 2 * len(key), int.from_bytes(header[_REVISION])
+        if old[_VERSION] != _ZERO:
+            self.history_in_database.add(row_bytes + int.from_bytes(old[_LENGTH]), revision)
+        if header[_VERSION] == _ZERO:
+            self.history_in_database.add(row_bytes, revision)
+            self.history_in_index.add(len(key) + _KEY_OVERHEAD_BYTES, revision)
+
+    def update_live_key_with_same_lease(self, key: bytes, header: bytes, old_value_length: int) -> None:
         """Like `set`, but faster, for a live key that stays live and keeps its lease."""
         self._shards[hash(key) % _SHARDS][key] = header
+        history = self.history_in_database  # `add` without the call, which most puts would pay for
+        history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_value_length
+        if history.total_bytes >= history.next_mark_bytes:
+            history.mark(int.from_bytes(header[_REVISION]))
 
     def add_new_keys_without_lease(self, keys: list[bytes], headers: list[bytes]) -> None:
         """Add keys that are not in the index and have no lease. Their row ids must be consecutive."""
@@ -249,9 +268,11 @@ class KeyIndex:
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
         """Store the tombstones of live keys. They must have one revision and consecutive row ids."""
         shards, remove, add = self._shards, self._live.remove, self._deleted.add
+        key_bytes, value_bytes = sum(map(len, keys)), 0
         for key, tombstone in zip(keys, tombstones, strict=True):
             shard = shards[hash(key) % _SHARDS]
             old = shard.pop(key)
+            value_bytes += int.from_bytes(old[_LENGTH])
             if old[_LEASE] != _ZERO:
                 self._change_lease(key, old[_LEASE], _ZERO)
             shard[key] = tombstone
@@ -259,7 +280,10 @@ class KeyIndex:
             add(key)
         self.last_tombstone_row = int.from_bytes(tombstones[-1][_ROW])
         self._extend_journal(tombstones[0], keys, -1)
-        self._add_deleted_bytes(tombstones[0], sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES)
+        memory_bytes, revision = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES, int.from_bytes(tombstones[0][_REVISION])
+        self._add_deleted_bytes(tombstones[0], memory_bytes)
+        self.history_in_index.add(memory_bytes, revision)
+        self.history_in_database.add(2 * (len(keys) * ROW_OVERHEAD_BYTES + 2 * key_bytes) + value_bytes, revision)
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
         sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
@@ -311,6 +335,11 @@ class KeyIndex:
             self._journal_start = oldest[-1][0] + 1
             self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
 
+    def on_collected(self, revision: int) -> None:
+        """Stop counting the history that a compaction at `revision` frees, because it has been deleted."""
+        self.history_in_database.on_collected(revision)
+        self.history_in_index.on_collected(revision)
+
     def remove_tombstone(self, key: bytes, tombstone_row: int) -> None:
         """Remove a key whose tombstone is being garbage-collected, unless the key has a newer row."""
         shard = self._shards[hash(key) % _SHARDS]
@@ -342,13 +371,15 @@ class KeyIndexLoader:
                 self._index.set(key, header)
             return
         shards, deleted_or_leased, add_key = self._index._shards, self._deleted_or_leased, self._keys.append  # noqa: SLF001
+        count_history = self._index._count_history  # noqa: SLF001
         for key, header in zip(keys, headers, strict=True):
             shard = shards[hash(key) % _SHARDS]
-            if shard.setdefault(key, header) is header:  # this is the key's first row
+            if (old := shard.setdefault(key, header)) is header:  # this is the key's first row
                 add_key(key)
             else:
                 shard[key] = header
                 deleted_or_leased.pop(key, None)
+                count_history(key, old, header)
             if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
                 deleted_or_leased[key] = header
         self._newest_header = headers[-1]

@@ -289,7 +289,7 @@ class Keyspace:
         revision = revision or self.revision + 1
         old = self.index.get(key)
         old_fields = _NO_HEADER if old is None else _unpack(old)  # a plain tuple, which is faster than a `RowHeader`
-        previous, _, create_revision, old_version, old_lease, _, _, skip_link, skip_count = old_fields
+        previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = old_fields
         if created_and_version is None:
             create_revision, version = create_revision or revision, old_version + 1
             self.put_count += 1
@@ -312,7 +312,7 @@ class Keyspace:
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
         if version and old_version and lease == old_lease:
-            self.index.update_live_key_with_same_lease(key, packed)
+            self.index.update_live_key_with_same_lease(key, packed, old_length)
         else:
             self.index.set(key, packed)
 

@@ -1,0 +1,127 @@
+"""Which history is kept. `revision_to_compact` is the whole rule, and `AutoCompactor` gathers what it needs.
+
+The leader decides, and proposes an ordinary compaction. No write waits for one: the budget leaves as much room as the
+history takes, and a burst that uses all of it before the compaction is applied gets refused.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import Final
+
+from kvstore.replica.config import HistoryRetention
+from kvstore.replica.quota import HistoryLimit, Quota
+from kvstore.state.store import Store
+
+_STEPS: Final = 8  # history is compacted in steps of this fraction of its age, length or size
+_REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
+
+
+def revision_to_compact(*, compacted: int, expired: int, quiet: HistoryLimit, budgets: Iterable[HistoryLimit]) -> int:
+    """Return the oldest revision to keep, which is `compacted` if nothing is to be discarded.
+
+    Args:
+        expired: The oldest revision that the retention asks for.
+        quiet: History within this limit is kept even if it has expired. With 0 bytes, none is.
+        budgets: History beyond one of these is discarded even if it has not.
+    """
+
+    def to_fit(limit: HistoryLimit) -> int:
+        if limit.history.kept_bytes(compacted) <= limit.bytes_max:
+            return compacted
+        return limit.history.revision_keeping(limit.bytes_max * (1 - 1 / _STEPS))
+
+    return max(compacted, min(expired, to_fit(quiet)) if quiet.bytes_max else expired, *map(to_fit, budgets))
+
+
+class CounterSampler:
+    """Samples a counter, such as the revision, to find its value at least `age_s` seconds ago."""
+
+    def __init__(self, *, age_s: float) -> None:
+        self._age_s = age_s
+        self._samples: deque[tuple[float, int]] = deque()
+        self._last_returned: int | None = None
+        self.next_deadline = -inf
+
+    def recall(self, now: float, value_before: Callable[[float], int | None]) -> None:
+        """Replace the samples by the counter's past. `value_before` takes an age in seconds, and may not know."""
+        ages_s = (self._age_s * step / _STEPS for step in range(_STEPS, 0, -1))
+        self._samples = deque((now - age_s, value) for age_s in ages_s if (value := value_before(age_s)) is not None)
+        self.next_deadline = -inf
+
+    def resume(self, *, paused_s: float) -> None:
+        """Leave out a pause from the samples' ages, and have the next `poll` repeat the last result."""
+        self._samples = deque((sampled_at + paused_s, value) for sampled_at, value in self._samples)
+        if self._last_returned is not None:
+            self._samples.appendleft((-inf, self._last_returned))
+            self._last_returned = None
+        self.next_deadline = -inf
+
+    def poll(self, now: float, *, counter: int) -> int | None:
+        """Sample `counter` if due, and return the newest sample that has reached `age_s` since the last call."""
+        if now < self.next_deadline:
+            return None
+        old_value, interval_s = None, self._age_s / _STEPS
+        if not self._samples or now >= self._samples[-1][0] + interval_s:
+            self._samples.append((now, counter))
+        while now >= self._samples[0][0] + self._age_s:
+            old_value = self._last_returned = self._samples.popleft()[1]
+        self.next_deadline = min(self._samples[-1][0] + interval_s, self._samples[0][0] + self._age_s)
+        return old_value
+
+
+class AutoCompactor:
+    """Chooses compaction revisions, like etcd's periodic and revision compactors.
+
+    Attributes:
+        early_count: The compactions that it has chosen for the sake of a budget.
+    """
+
+    def __init__(self, retention: HistoryRetention, store: Store, quota: Quota) -> None:
+        self._retention = retention
+        self._store = store
+        self._quota = quota
+        self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
+        self._expired_revision = self._proposed_revision = 0
+        self.early_count = 0
+
+    def recall(self, now: float, *, time_ms: int) -> None:
+        """Take the ages of the existing revisions from their stamps. `time_ms` is the Unix time at `now`."""
+
+        def revision_before(age_s: float) -> int | None:
+            revision = self._store.stamps.revision_at(time_ms - int(age_s * 1000))
+            return None if revision == 1 else revision  # the empty store
+
+        if self._sampler is not None:
+            self._sampler.recall(now, revision_before)
+
+    def resume(self, *, paused_s: float) -> None:
+        """Continue under a new leader. The previous one may not have proposed the last revision."""
+        self._proposed_revision = 0
+        if self._sampler is not None:
+            self._sampler.resume(paused_s=paused_s)
+
+    def poll(self, now: float, *, is_leader: bool) -> int | None:
+        """Return the revision to compact now, if any. Each is returned once. A follower only keeps track of time."""
+        store, retention = self._store, self._retention
+        compacted = max(store.compacted_revision, self._proposed_revision)
+        if self._sampler is not None:
+            self._expired_revision = self._sampler.poll(now, counter=store.revision) or self._expired_revision
+        elif (count := retention.revisions) is not None:
+            step = max(count // _STEPS, _REVISIONS_STEP_MIN)
+            if store.revision - count >= max(compacted, self._expired_revision) + step:
+                self._expired_revision = store.revision - count
+        if not is_leader or store.is_blocked_by_corruption:
+            self._proposed_revision = 0
+            return None
+        revision = revision_to_compact(
+            compacted=compacted,
+            expired=self._expired_revision,
+            quiet=HistoryLimit(store.key_index.history_in_database, retention.quiet_bytes),
+            budgets=self._quota.history_budgets(),
+        )
+        if revision == compacted:
+            return None
+        self._proposed_revision = revision
+        self.early_count += revision > self._expired_revision
+        return revision

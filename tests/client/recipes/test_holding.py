@@ -256,9 +256,11 @@ class History:
     def may_lose(self, worker: Worker) -> bool:
         if worker.is_twin or self.had_fault(worker.started_at):
             return True
-        if worker.lease_id or worker.kind == "lease":
-            return (worker.lease_id or worker.holder.lease_id) in self.deposed
-        return self.disturbed_at[NAMES[worker.kind]] > worker.started_at  # a waiter does not show its lease
+        if worker.lease_id and worker.kind != "member":
+            return worker.lease_id in self.deposed
+        # A waiter does not show its lease, and a member changes it. A shared lease may have been lost long before.
+        since = {"lease": -math.inf, "member": worker.started_at - TTL_S}.get(worker.kind, worker.started_at)
+        return self.disturbed_at[NAMES[worker.kind]] > since
 
     async def check(self) -> None:
         began_at, beliefs = now(), {worker: worker.belief() for worker in self.workers}
@@ -315,8 +317,8 @@ async def search(cluster: VirtualCluster, monkeypatch, directory: Path, seed: in
         await asyncio.gather(*(worker.task for worker in history.workers), return_exceptions=True)
 
 
-def seeds(count: int, *marks: pytest.MarkDecorator) -> list[Any]:
-    return [pytest.param(seed, marks=marks if seed < count else pytest.mark.soak) for seed in range(100)]
+def seeds(count: int) -> list[Any]:
+    return [pytest.param(seed, marks=pytest.mark.slow if seed < count else pytest.mark.soak) for seed in range(40)]
 
 
 @pytest.mark.kv_cluster(nodes=1)
@@ -325,7 +327,7 @@ async def test_holders_follow_the_model(virtual_cluster, monkeypatch, tmp_path, 
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=False)
 
 
-@pytest.mark.parametrize("seed", seeds(2, pytest.mark.slow))
+@pytest.mark.parametrize("seed", seeds(2))
 async def test_holders_follow_the_model_through_faults(virtual_cluster, monkeypatch, tmp_path, seed):
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=True)
 

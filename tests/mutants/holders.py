@@ -1,4 +1,7 @@
-"""Deliberate bugs in the client's leases, locks and groups, which the model of `test_holding.py` must find."""
+"""Deliberate bugs in the client's leases, locks and groups.
+
+A seed of the model does not fix the order of I/O, so the bugs that only some seeds find name a scripted test.
+"""
 
 from typing import Final
 
@@ -9,7 +12,9 @@ from kvclient.recipes.semaphore import _Permit
 
 from tests.mutants.mutant import Edit, Mutant
 
-_MODEL: Final = "tests/client/recipes/test_holding.py::test_holders_follow_the_model"
+_HOLDING: Final = "tests/client/recipes/test_holding.py"
+_MODEL: Final = f"{_HOLDING}::test_holders_follow_the_model"
+_SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
 
 MUTANTS: Final = (
@@ -21,12 +26,12 @@ MUTANTS: Final = (
     Mutant(
         "lets a holder accept a key that was created again",
         Edit(KeepAlive._check_key, " or self._create_revision not in (0, kv.create_revision)", ""),
-        test=_MODEL,
+        test=f"{_HOLDING}::test_lock_is_lost_if_its_key_is_created_again",
     ),
     Mutant(
         "lets a holder accept the key of a member that replaced it",
         Edit(KeepAlive._check_key, " or kv.lease != self.lease_id", ""),
-        test=_MODEL,
+        test=f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone[member-asyncio]",
     ),
     Mutant(
         "lets a holder forget its key after it has rejoined",
@@ -36,17 +41,17 @@ MUTANTS: Final = (
     Mutant(
         "lets a holder be released by the first of its blocks",
         Edit(AsyncLeaseHolder._release_after_block, " and not self._is_in_use()", ""),
-        test=_MODEL,
+        test=_SHARED,
     ),
     Mutant(
         "lets a holder start one lease for each concurrent caller",
         Edit(AsyncLeaseHolder._take, "async with self._mutex:", "if True:"),
-        test=_MODEL,
+        test=_SHARED,
     ),
     Mutant(
         "lets a holder keep its place after a cancellation",
         Edit(AsyncLock._enqueue_and_wait, "except BaseException as", "except Exception as"),
-        test=_MODEL,
+        test="tests/client/recipes/test_locks.py::test_lock_cancelled_while_enqueuing_leaves_no_key[kvstore-acquire]",
     ),
     Mutant(
         "lets a holder take one permit too many",

@@ -26,6 +26,7 @@ from tests.client.cli.runner import CliRunner
 from tests.client.recipes import holders
 from tests.client.recipes.holders import KINDS, PERMITS, call, run_block
 from tests.virtual.cluster import VirtualCluster
+from tests.waiting import until
 
 TTL_S = 6
 RENEWAL_S = TTL_S / 3
@@ -350,3 +351,28 @@ async def test_holder_learns_within_a_renewal_interval_that_its_key_is_gone(virt
     with pytest.raises(LeaseLost, match=r"its key x/.* was deleted or replaced"):
         await run_block(holders.create(client, kind, "x", TTL_S, is_blocking=is_blocking), be_deposed)
     assert len(await client.list_leases()) == (kind == "member")
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_lock_is_lost_if_its_key_is_created_again(virtual_cluster):
+    client = virtual_cluster.client()
+    await (lock := client.lock("x", TTL_S)).acquire()
+    await client.delete(lock.key)
+    await client.put(lock.key, "", lease=lock.lease_id)
+    assert await lock.wait_until_lost(timeout=RENEWAL_S + ROUND_TRIPS_S)
+
+
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
+@pytest.mark.parametrize("kind", ["lease", "member"])
+async def test_shared_holder_has_one_lease_until_its_last_block_ends(virtual_cluster, kind, is_blocking):
+    client = virtual_cluster.client()
+    holder = holders.create(client, kind, "x", TTL_S, is_blocking=is_blocking)
+    workers = [Worker(kind, holder, "with") for _ in range(2)]
+    tasks = [asyncio.create_task(worker.run(None)) for worker in workers]
+    await until(lambda: all(worker.held is not None for worker in workers))
+    for worker, task in zip(workers, tasks, strict=True):
+        assert (holder.is_held, await client.list_leases()) == (True, (holder.lease_id,))
+        worker.leave.set()
+        await task
+    assert await client.list_leases() == ()

@@ -38,6 +38,14 @@ groups:
           summary: "{{ $labels.instance }} has stepped aside. Its /readyz gives the reason."
           runbook: docs/guides/runbook.md#kvstorenodesteppedaside
 
+      - alert: KvstoreDiskStalled
+        expr: kvstore_impaired{job=~".*kvstore.*", reason=~"stalled_log|stalled_state"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has stalled."
+          runbook: docs/guides/runbook.md#kvstorediskstalled
+
       - alert: KvstoreNodeNotVoting
         expr: |
           kvstore_voting{job=~".*kvstore.*"} == 0

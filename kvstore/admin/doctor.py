@@ -19,6 +19,9 @@ from kvclient.types import EndpointStatus, Member
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from kvstore.replica.health import judge
+from kvstore.replica.membership.member_state import Impairment
+
 _SYNC_MEAN_MAX_S: Final = 0.05
 _QUOTA_FRACTION_MAX: Final = 0.8
 _EXPIRY_MIN_S: Final = 30 * 86400
@@ -48,6 +51,12 @@ class NodeReport:
     def value(self, name: str) -> float:
         """Return the sum of a metric's samples."""
         return sum(sample.value for sample in self.samples if sample.name == name)
+
+    @property
+    def impairments(self) -> tuple[Impairment, ...]:
+        """Those that the node's metrics report."""
+        active = {s.labels["reason"] for s in self.samples if s.name == "kvstore_impaired" and s.value}
+        return tuple(each for each in Impairment if each.name.lower() in active)
 
 
 def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float) -> NodeReport:
@@ -90,7 +99,9 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
 
 def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     voters = [member for member in members if member.role in ("leader", "voter")]
-    if voters and sum(voter.is_reachable is not False for voter in voters) <= len(voters) // 2 + 1:
+    not_voting = {node.member_id for node in nodes if not judge(node.impairments).votes}
+    working = [voter for voter in voters if voter.is_reachable is not False and voter.member_id not in not_voting]
+    if voters and len(working) <= len(voters) // 2 + 1:
         yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
     for member in members:
         if member.is_reachable is False:
@@ -172,6 +183,9 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
         return
     if not node.leader:
         yield Finding("it has no leader", "start a majority of the voters, and check the peer ports")
+    if node.impairments:
+        problem = f"it is impaired: {', '.join(map(str, node.impairments))}"
+        yield Finding(problem, "remove the cause that the node's log names, and it returns by itself")
     if abs(node.clock_offset_s) > _CLOCK_OFFSET_MAX_S:
         yield Finding(f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both")
     syncs = node.value("etcd_disk_wal_fsync_duration_seconds_count")

@@ -102,6 +102,10 @@ class Backend(StateBackend, Protocol):
     limits: NodeLimits
     has_caught_up: bool
     """Whether `wait_for_read_index` has succeeded since the node started."""
+    cannot_apply: str
+    """Unless empty, why calls that would wait for this node to apply the log must fail with `CannotApply`."""
+    cannot_apply_listeners: Listeners
+    """Notified when that begins."""
 
     async def write(self, entry: Entry) -> Message:
         """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.

@@ -17,6 +17,7 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader, TxnRequest
 from kvstore.api.backend import Backend, Listeners
 from kvstore.api.errors import (
     ApiError,
+    CannotApply,
     ClusterIdMismatch,
     NoLeader,
     NotProposed,
@@ -271,7 +272,12 @@ class Service:
         Args:
             request_units: What the requests count towards the window.
             read_units: What their scans and reads count, if that was measured and is not little.
+
+        Raises:
+            CannotApply: If this node could not answer the writes.
         """
+        if self._backend.cannot_apply:
+            raise CannotApply(self._backend.cannot_apply)
         window, units = account.scheduler.writes, request_units + read_units
         ticket = window.try_enter(account, units)
         if ticket is not None and not read_units and not account.scheduler.is_under_pressure:

@@ -5,13 +5,15 @@ The server and the simulator both run this module, so it reads no clock and uses
 
 import asyncio
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar, assert_never
 
 from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
 
-from kvstore.api.backend import SessionResultsCallback
+from kvstore.api.backend import Listeners, SessionResultsCallback
 from kvstore.api.errors import (
+    CannotApply,
     LeadershipLost,
     NoLeader,
     NotProposed,
@@ -19,6 +21,7 @@ from kvstore.api.errors import (
     write_rejection_to_error,
 )
 from kvstore.replica.config import Overloaded
+from kvstore.replica.health import Serves
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -72,6 +75,8 @@ class ClientRequests:
         self.replica = replica
         self.failed_writes = 0
         self.has_caught_up = False
+        self.cannot_apply = ""
+        self.cannot_apply_listeners = Listeners()
         self.has_work = False  # whether input has arrived since the node loop last cleared this
         self._wakeup: asyncio.Future[None] | None = None  # what the node loop waits for, while it does
         self._writes: _PendingRequests[Result] = _PendingRequests()
@@ -122,6 +127,8 @@ class ClientRequests:
 
     async def open_session(self, token_hash: bytes) -> int:
         """Replicate a new session and return its id. `token_hash` is the hash of the secret needed to resume it."""
+        if self.cannot_apply:
+            raise CannotApply(self.cannot_apply)
         request_id = self.replica.writes.open_session(token_hash)
         self._wake_loop(1)
         return await self._session_opens.wait(request_id)
@@ -160,8 +167,10 @@ class ClientRequests:
 
         Raises:
             TooManyRequests: If the node is overloaded.
-            ApiError: If the node has found its state corrupt and therefore serves no clients.
+            ApiError: If the node cannot apply, or has found its state corrupt.
         """
+        if self.cannot_apply:
+            raise CannotApply(self.cannot_apply)
         await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
         self.has_caught_up = True
 
@@ -178,6 +187,14 @@ class ClientRequests:
         """
         request_id = self._start_request(lambda: self.replica.membership.request(change))
         return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
+
+    def _follow_health(self) -> None:
+        """Send the waiting clients elsewhere if the node cannot apply. Writes wait on, because they may be decided."""
+        health, could_apply = self.replica.health.status, not self.cannot_apply
+        self.cannot_apply = "" if health.serves is Serves.EVERYTHING else health.reason
+        if self.cannot_apply and could_apply:
+            self._reads.fail_all(partial(CannotApply, self.cannot_apply))
+            self.cannot_apply_listeners.notify()
 
     def _start_request(self, start: Callable[[], int]) -> int:
         """Return the request id from `start`, or raise `TooManyRequests` if the replica is overloaded."""

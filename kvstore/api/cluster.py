@@ -172,7 +172,7 @@ class ClusterService(Service):
             if progress.is_reachable or progress.lag_slots:
                 details.lag_slots = progress.lag_slots
             if progress.impairment:
-                details.impairment = progress.impairment.name.lower().replace("_", " ")
+                details.impairment = str(progress.impairment)
         return list(members.values())
 
     def _members(self, configuration: ClusterConfiguration, *, with_roles: bool = False) -> list[Member]:

@@ -196,8 +196,10 @@ class WaitQueues(Service):
                     return entry.leader_key, header
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
         except BaseException:
-            with suppress(ApiError):
-                await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry), context)), Context())
+            dequeue = self._clean_up(self._dequeue(entry), context)
+            if not self._backend.cannot_apply:  # such a node passes the deletion on, but does not see its result
+                with suppress(ApiError):
+                    await self._with_deadline(asyncio.shield(dequeue), Context())
             raise
 
     async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:

@@ -45,6 +45,13 @@ class NotReady(ApiError):
         super().__init__(Code.UNAVAILABLE, f"{prefix}: {reason}; retry, or use another endpoint")
 
 
+class CannotApply(NotReady):
+    """The node has stepped aside and applies nothing, so the call would wait until it is back."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(STEPPED_ASIDE + reason, rpc_can_write=True)
+
+
 class ClusterIdMismatch(ApiError):
     """The request was meant for another cluster and was not executed. kvclient parses the two hexadecimal ids."""
 
@@ -82,6 +89,13 @@ class SnapshotFailed(ApiError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(Code.UNAVAILABLE, f"etcdserver: no snapshot: {reason}")
+
+
+class BadLeaderTransferee(ApiError):
+    """The target of a leadership transfer is no voter, or cannot lead."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 
 
 class LeaderTransferTimedOut(ApiError):

@@ -34,7 +34,7 @@ from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.status import Code
 
 from kvstore.api.base import Service
-from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, NoLeader, SnapshotFailed, TimedOut
+from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, BadLeaderTransferee, NoLeader, SnapshotFailed, TimedOut
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.callers import Holding
@@ -200,13 +200,13 @@ class MaintenanceService(Service):
         """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
 
         Raises:
-            ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.
+            ApiError: If this node is not the leader, the target is no voter or cannot lead, or the transfer times out.
         """
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
         if request.targetID not in [node_id_of(voter) for voter in self._backend.configuration().voters]:
-            raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+            raise BadLeaderTransferee
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)
         return MoveLeaderResponse()

@@ -1,34 +1,32 @@
-"""Who should lead. Paxos elects any voter; the winner then hands over if another would do better.
+"""Who should lead. Paxos elects any voter; the winner then hands over when a caught-up voter is fitter.
 
-Followers replace a leader only when its heartbeats stop, so a leader that can send heartbeats but do little else has
-to notice that itself. It hands over to a live, caught-up voter for one of three reasons:
+Voters are ordered by their `Fitness`, and then by priority. Elections ignore both, so that a preferred node that is
+down delays nobody. The working voters must be a quorum, or the successor could not win.
 
-- It is *stuck*: a quorum answers its heartbeats and is not waiting for its disks, yet no slot is decided.
-- It is impaired, for example by a slow disk, while that voter is healthy and so is a quorum. Trouble that hits every
-  node is reported a little later by the followers, so this must have held for half an election timeout.
-- That voter is healthy and has a higher priority. Elections ignore priorities, so that a preferred node that is down
-  delays nobody.
+How long the other voter must have been fitter depends on what waiting costs:
 
-The fault may lie elsewhere, or the successor may be unable to win or to stay. Each handover therefore doubles the wait
-before this node's next one, so that some leader eventually keeps its ballot. All of this affects only liveness.
+- A retiring leader does not wait, not even for a quorum.
+- A stalled one waits half an election timeout, because followers report trouble that hits every node a little later.
+- One that can still lead waits several election timeouts. The successor may be unable to win or to stay, so each
+  handover doubles this wait, and some leader eventually keeps its ballot.
+
+All of this affects only liveness.
 """
 
 from math import inf
 from typing import Final
 
-from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress
-from kvstore.paxos.messages import Heartbeat
 from kvstore.paxos.types import AcceptorId
-from kvstore.replica.membership.member_state import Impairment, MemberState, publish
+from kvstore.replica.health import VERDICTS, Fitness, is_joint_quorum, judge, live_verdicts
+from kvstore.replica.membership.member_state import MemberState, publish
 
-_SUCCESSOR_LAG_SLOTS_MAX: Final = 128  # a successor must fetch the slots that it lacks before it decides any
+CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
 _BACKOFF_MAX: Final = 64
-# Durations in election timeouts.
-_WAIT_TIMEOUTS: Final = 3  # before a handover; multiplied by the backoff
-_BACKOFF_RESET_TIMEOUTS: Final = 30  # without a handover; multiplied by the backoff
-_NO_PROGRESS_TIMEOUTS: Final = 10  # how long a node counts as impaired after it was stuck
+# Durations in election timeouts, which are multiplied by the backoff.
+_WAIT_TIMEOUTS: Final = 3
+_BACKOFF_RESET_TIMEOUTS: Final = 30  # without a handover
 
 
 def campaign_delay_s(priority: int, election_timeout_s: float) -> float:
@@ -40,118 +38,61 @@ def best_successor(paxos: Paxos) -> AcceptorId | None:
     """Return the fittest live voter; None if there is none or this node is not the leader."""
     if (progress := paxos.progress()) is None:
         return None
-    return max(_live_voters(paxos, progress), key=lambda voter: _rank(voter, progress), default=None)
+    return _fittest(_live_voters(paxos, progress), progress)
 
 
 class Handover:
-    """Tells the leader how fit this node is to lead and, on the leader, acts on what the others say.
-
-    Attributes:
-        impairment: What `Health` has found.
-    """
+    """Publishes this node's priority and, on the leader, acts on what all members have published."""
 
     def __init__(self, paxos: Paxos, *, priority: int) -> None:
         self._paxos = paxos
-        self._priority = priority
-        self.impairment = Impairment.NONE
-        self._leader_context = b""  # of the latest leader, which may be this node
-        self._preferred_since: dict[AcceptorId, float] = {}  # the voters that would do better than this leader
-        self._no_progress_until = -inf
+        self._fitter_since: dict[AcceptorId, float] = {}
+        self._could_lead_at = -inf  # when this node was last found able to
         self._handed_over_at = -inf
         self._backoff = 1
         publish(paxos, priority=priority)
 
     @property
-    def has_healthy_quorum(self) -> bool:
-        """Whether the latest leader found a quorum of live voters that are not impaired."""
-        return not MemberState.decode(self._leader_context).lacks_healthy_quorum
-
-    def made_no_progress(self, now: float) -> bool:
-        """Return whether this node recently handed over because it was stuck."""
-        return now < self._no_progress_until
-
-    def decline_leadership(self) -> None:
-        """Report priority 0 from now on, so that a node that is about to stop is not handed leadership."""
-        publish(self._paxos, priority=0)
-
-    def on_heartbeat(self, heartbeat: Heartbeat, now: float) -> None:
-        """Note a heartbeat that Paxos has handled."""
-        if heartbeat.ballot != self._paxos.ballot:
-            return
-        self._leader_context = heartbeat.context
-        # A former leader that was stuck stays impaired for as long as it cannot follow the new one either.
-        if now < self._no_progress_until and self._paxos.decided_end < heartbeat.decided_end:
-            self._no_progress_until = max(self._no_progress_until, now + 2 * self._paxos.config.election_timeout_s)
+    def wait_timeouts(self) -> int:
+        """How many election timeouts this node waits before a handover that may not help."""
+        return _WAIT_TIMEOUTS * self._backoff
 
     def run(self, now: float) -> None:
-        """Publish this node's impairment and, as leader, hand over if there is a reason to."""
+        """As leader, hand over if that is due."""
         paxos = self._paxos
-        impairment = self.impairment or (Impairment.NO_PROGRESS if self.made_no_progress(now) else Impairment.NONE)
-        publish(paxos, impairment=impairment)
         progress = paxos.progress()
         if progress is None or progress.is_transferring:
-            self._preferred_since.clear()
+            self._fitter_since.clear()
             return
-        states = {member: MemberState.decode(report.context) for member, report in progress.reports.items()}
-        impaired = [member for member, state in states.items() if state.impairment]
-        voters = [voter for entry in paxos.configurations() for voter in entry.configuration.voters]
-        healthy = [voter for voter in voters if voter not in impaired and not progress.is_silent(voter, now)]
-        publish(paxos, lacks_healthy_quorum=not self._is_quorum(healthy))
-        self._leader_context = paxos.context
-        self._hand_over_if_due(progress, states, now)
-
-    def _hand_over_if_due(self, progress: ClusterProgress, states: dict[AcceptorId, MemberState], now: float) -> None:
         timeout_s = progress.election_timeout_s
         if now - self._handed_over_at >= _BACKOFF_RESET_TIMEOUTS * self._backoff * timeout_s:
             self._backoff = 1
-        wait_s = _WAIT_TIMEOUTS * self._backoff * timeout_s
-        caught_up = [
-            voter
-            for voter in _live_voters(self._paxos, progress)
-            if voter in states and progress.reports[voter].lag_slots <= _SUCCESSOR_LAG_SLOTS_MAX
-        ]
-        fit = [voter for voter in caught_up if not states[voter].impairment]
-        is_impaired = bool(states[self._paxos.config.acceptor_id].impairment)
-        if is_impaired:
-            preferred = fit if self.has_healthy_quorum else []
-        else:
-            preferred = [voter for voter in fit if states[voter].priority > self._priority]
-        since = self._preferred_since = {voter: self._preferred_since.get(voter, now) for voter in preferred}
+        impairments = MemberState.decode(paxos.context).impairments
+        verdict, own_rank = judge(impairments), _rank(paxos.config.acceptor_id, progress)
+        if verdict.may_lead:
+            self._could_lead_at = now
+        is_retiring = verdict.fitness is Fitness.RETIRING
+        fitter = [voter for voter in _live_voters(paxos, progress) if _rank(voter, progress) > own_rank]
+        if fitter and not is_retiring and not self._has_working_quorum(progress, now):
+            fitter = []
+        since = self._fitter_since = {voter: self._fitter_since.get(voter, now) for voter in fitter}
+        if not since:
+            return
 
-        is_stuck = self._is_stuck(progress, wait_s)
-        if is_stuck:
-            candidates = caught_up
-        elif is_impaired:
-            is_due = now - min(since.values(), default=now) >= timeout_s / 2 and now - self._handed_over_at >= wait_s
-            candidates = preferred if is_due else []
-        elif now - min(since.values(), default=now) >= wait_s:
-            # A better voter whose first reply merely came a little later saves a second transfer.
-            candidates = [voter for voter in since if now - since[voter] > wait_s - timeout_s]
-        else:
+        first = min(since.values())
+        is_urgent = is_retiring or now - max(first, self._could_lead_at) >= timeout_s / 2
+        if not is_urgent and now - first < self.wait_timeouts * timeout_s:
             return
-        if not candidates:
-            return
-        successor = max(candidates, key=lambda voter: _rank(voter, progress))
+        # A better voter whose first reply merely came a little later saves a second transfer.
+        successor = _fittest([voter for voter in since if is_urgent or since[voter] < first + timeout_s], progress)
+        assert successor is not None
         # A leader in trouble does not wait for its slots in flight. The successor's phase 1 recovers them.
-        self._paxos.transfer_leadership(successor, now, at_once=is_stuck or is_impaired)
+        is_in_trouble = any(VERDICTS[each].fitness is not Fitness.RETIRING for each in impairments)
+        paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
         self._handed_over_at, self._backoff = now, min(2 * self._backoff, _BACKOFF_MAX)
-        if is_stuck:
-            self._no_progress_until = now + _NO_PROGRESS_TIMEOUTS * timeout_s
 
-    def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
-        """Return whether a quorum that could vote answered heartbeats `wait_s` after the last sign of progress.
-
-        A member that lags or waits for its disk may be unable to vote yet. Another leader would wait for it too.
-        """
-        if progress.waiting_since is None:
-            return False
-        answered = progress.replied_since(progress.waiting_since + wait_s)
-        reports, decided_end = progress.reports, self._paxos.decided_end
-        able = [m for m in answered if reports[m].decided_end >= decided_end and not reports[m].is_syncing]
-        return len(able) > 1 and self._is_quorum(able)  # a leader that is alone has nobody to hand over to
-
-    def _is_quorum(self, members: list[AcceptorId]) -> bool:
-        return all(is_quorum(entry.configuration, members) for entry in self._paxos.configurations())
+    def _has_working_quorum(self, progress: ClusterProgress, now: float) -> bool:
+        return is_joint_quorum(self._paxos, [m for m, verdict in live_verdicts(progress, now).items() if verdict.votes])
 
 
 def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
@@ -159,11 +100,23 @@ def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
     return [voter for voter in voters if voter in progress.alive and voter != paxos.config.acceptor_id]
 
 
-def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[bool, int, int, int]:
-    """Order successors by health, then priority, then progress."""
-    report = progress.reports.get(voter)
-    if report is None:
-        return True, 0, 0, -voter
+def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
+    """Return a voter's fitness and priority. One that is not known to have caught up is no better than stalled."""
+    if (report := progress.reports.get(voter)) is None:
+        return Fitness.STALLED, 0
     state = MemberState.decode(report.context)
-    priority = state.priority if report.lag_slots <= _SUCCESSOR_LAG_SLOTS_MAX else 0
-    return not state.impairment, priority, report.decided_end, -voter
+    verdict = judge(state.impairments)
+    if verdict.may_lead and report.lag_slots <= CAUGHT_UP_LAG_SLOTS_MAX:
+        return verdict.fitness, state.priority
+    return min(verdict.fitness, Fitness.STALLED), 0
+
+
+def _fittest(voters: list[AcceptorId], progress: ClusterProgress) -> AcceptorId | None:
+    """Return the voter of the highest rank. Of equals, prefer one that is not waiting for its disk, or is ahead."""
+
+    def key(voter: AcceptorId) -> tuple[tuple[Fitness, int], bool, int, int]:
+        report = progress.reports.get(voter)
+        is_idle, decided_end = (False, 0) if report is None else (not report.is_syncing, report.decided_end)
+        return _rank(voter, progress), is_idle, decided_end, -voter
+
+    return max(voters, key=key, default=None)

@@ -1,62 +1,128 @@
-"""What keeps this node from doing its job, and what the cluster does about it.
+"""What keeps a node from doing its job, and what follows from that.
 
-An impaired node *steps aside* while the healthy voters form a quorum without it: it gives up leadership and sends
-clients elsewhere, but votes for as long as it can. If they do not, the node is needed and carries on. If it is also
-short of disk space, the leader raises NOSPACE, so that the remaining space is kept for deletes and compaction.
+Each node finds its own impairments and publishes them with its heartbeats. `VERDICTS` says what each one means, and
+whatever depends on a node's health reads it through `judge`: handovers, membership changes, the disk alarm, probes,
+metrics and the API.
 
-A disk that stalls once only costs a node its leadership. The node serves its clients with the votes of the others.
+A node that is not ready *steps aside* if the others can do without it: it fails its probes and serves only what the
+table allows, but votes for as long as it can. Otherwise it carries on, because its clients have nowhere better to go.
 """
 
-from collections.abc import Callable
+import enum
+from collections.abc import Collection
+from functools import lru_cache
 from math import inf
 from typing import Final, NamedTuple
 
-from kvproto.command_pb2 import DiskAlarm, Entry
-
+from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.effects import ClusterProgress
-from kvstore.paxos.types import node_id_of
-from kvstore.replica.handover import Handover
-from kvstore.replica.membership.member_state import Impairment, MemberState
-from kvstore.state.store import Store
+from kvstore.paxos.effects import ClusterProgress, MemberReport
+from kvstore.paxos.messages import Heartbeat
+from kvstore.paxos.types import AcceptorId
+from kvstore.replica.membership.member_state import Impairment, MemberState, publish
 
-_OUT_OF_DISK: Final = (Impairment.LOW_DISK_SPACE, Impairment.NO_ROOM_FOR_SNAPSHOT)
-_OF_DISK: Final = {Impairment.LOW_DISK_SPACE, Impairment.SLOW_DISK, Impairment.STALLED_DISK}
-_SLOW_SYNCS_MIN: Final = 3  # in a row; one stall is no reason to distrust a disk
 # Durations in election timeouts.
 _SLOW_SYNC_TIMEOUTS: Final = 0.25
-_SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2
-_SLOW_DISK_TIMEOUTS: Final = 10  # how long a disk counts as slow after such a series of syncs
+_SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # of slow syncs in a row, after which the disk is slow
+_SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts whose end the node cannot observe
+
+
+class Fitness(enum.IntEnum):
+    """How well a node would lead, from worst to best."""
+
+    RETIRING = enum.auto()  # it is about to stop or pause, whatever the others do
+    STALLED = enum.auto()
+    DEGRADED = enum.auto()
+    HEALTHY = enum.auto()
+
+
+class Serves(enum.IntEnum):
+    """Which calls a node answers, from fewest to most."""
+
+    NOTHING = enum.auto()
+    WITHOUT_APPLYING = enum.auto()  # serializable reads, lease renewals and its status
+    EVERYTHING = enum.auto()
+
+
+class Verdict(NamedTuple):
+    """What a node can do. `votes` says whether it counts as a working voter, and `has_room` whether it takes puts."""
+
+    fitness: Fitness
+    votes: bool
+    has_room: bool
+    is_ready: bool
+    serves: Serves
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether the node can be left to lead, however slowly."""
+        return self.fitness >= Fitness.DEGRADED
+
+
+# fmt: off
+VERDICTS: Final = {
+    #                                        fitness           votes  room   ready  serves
+    Impairment.NONE:                 Verdict(Fitness.HEALTHY,  True,  True,  True,  Serves.EVERYTHING),
+    Impairment.SLOW_DISK:            Verdict(Fitness.DEGRADED, True,  True,  False, Serves.EVERYTHING),
+    Impairment.LOW_DISK_SPACE:       Verdict(Fitness.DEGRADED, True,  False, False, Serves.EVERYTHING),
+    Impairment.STALLED_LOG:          Verdict(Fitness.STALLED,  False, True,  True,  Serves.EVERYTHING),
+    Impairment.STALLED_STATE:        Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
+    Impairment.FULL_BACKLOG:         Verdict(Fitness.STALLED,  False, True,  False, Serves.WITHOUT_APPLYING),
+    Impairment.NO_PROGRESS:          Verdict(Fitness.STALLED,  True,  True,  False, Serves.NOTHING),
+    Impairment.NO_ROOM_FOR_SNAPSHOT: Verdict(Fitness.STALLED,  False, False, False, Serves.NOTHING),
+    # A retiring node does not step aside, because it cannot wait to be spared. The server drains it at once.
+    Impairment.COPYING_STATE:        Verdict(Fitness.RETIRING, True,  True,  True,  Serves.EVERYTHING),
+    Impairment.CORRUPT_STATE:        Verdict(Fitness.RETIRING, True,  True,  False, Serves.NOTHING),
+    Impairment.LEAVING:              Verdict(Fitness.RETIRING, False, True,  False, Serves.NOTHING),
+    Impairment.STOPPING:             Verdict(Fitness.RETIRING, False, True,  False, Serves.NOTHING),
+}
+# fmt: on
+
+
+@lru_cache(maxsize=64)
+def judge(impairments: tuple[Impairment, ...]) -> Verdict:
+    """Return the worst of each column of `VERDICTS` for a node with these impairments."""
+    rows = [VERDICTS[each] for each in (Impairment.NONE, *impairments)]
+    return Verdict(*map(min, zip(*rows, strict=True)))
+
+
+def judge_report(report: MemberReport) -> Verdict:
+    """Return the verdict on what a member has told the leader."""
+    return judge(MemberState.decode(report.context).impairments)
+
+
+def live_verdicts(progress: ClusterProgress, now: float) -> dict[AcceptorId, Verdict]:
+    """Return the verdict on each member that answers the leader, and on the leader."""
+    reports = progress.reports.items()
+    return {member: judge_report(report) for member, report in reports if not progress.is_silent(member, now)}
+
+
+def is_joint_quorum(paxos: Paxos, members: Collection[AcceptorId]) -> bool:
+    """Return whether `members` are a quorum now, and still will be once a decided membership change takes effect."""
+    return all(is_quorum(entry.configuration, members) for entry in paxos.configurations())
 
 
 class HealthStatus(NamedTuple):
-    """A node's impairments, described with their values in `reason`. The default is a healthy node."""
+    """A node's impairments, described with their values in `reason`, and the calls that it serves now."""
 
     impairments: tuple[Impairment, ...] = ()
     reason: str = ""
     has_stepped_aside: bool = False
-
-    @property
-    def turns_clients_away(self) -> bool:
-        """Whether clients would wait in vain here. A node whose disk is slow or nearly full still answers them."""
-        return self.has_stepped_aside and not _OF_DISK.issuperset(self.impairments)
+    serves: Serves = Serves.EVERYTHING
 
 
 class Health:
-    """Collects this node's impairments in `status`. On the leader, it also uses `submit` to raise or end NOSPACE."""
+    """Finds and publishes this node's impairments, and keeps what follows for its clients in `status`."""
 
-    def __init__(self, paxos: Paxos, store: Store, handover: Handover, *, submit: Callable[[Entry], None]) -> None:
+    def __init__(self, paxos: Paxos) -> None:
         self._paxos = paxos
-        self._store = store
-        self._handover = handover
-        self._submit = submit
         self._timeout_s = paxos.config.election_timeout_s
         self.status = HealthStatus()
         self._reasons: dict[Impairment, str] = {}
-        self._slow_syncs, self._slow_syncs_s = 0, 0.0
-        self._slow_disk_until = -inf
-        self._submitted: list[int] = []
-        self._resubmit_at = -inf
+        self._suspected_until: dict[Impairment, float] = {}
+        self._slow_syncs_s = 0.0
+        self._leader_context = b""  # of the latest leader, which may be this node
+        self._useful_at = -inf  # when this node last could apply, or was needed
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
         """Report an impairment, or with None its end. `reason` is public, so it must not name keys or paths."""
@@ -64,52 +130,91 @@ class Health:
             self._reasons.pop(impairment, None)
         else:
             self._reasons[impairment] = reason
-        self._handover.impairment = min(self._reasons, default=Impairment.NONE)
 
     def on_log_sync(self, duration_s: float, now: float) -> None:
         """Record how long a sync of the log took. A slow leader delays everybody while it checkpoints its state."""
         if duration_s < _SLOW_SYNC_TIMEOUTS * self._timeout_s:
-            self._slow_syncs, self._slow_syncs_s = 0, 0.0
+            self._slow_syncs_s = 0.0
             return
-        self._slow_syncs += 1
-        self._slow_syncs_s += duration_s
-        if self._slow_syncs >= _SLOW_SYNCS_MIN and self._slow_syncs_s >= _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
-            self._slow_disk_until = now + _SLOW_DISK_TIMEOUTS * self._timeout_s
-            mean_ms = 1000 * self._slow_syncs_s / self._slow_syncs
-            self.set_impairment(Impairment.SLOW_DISK, f"the disk is slow: syncs take {mean_ms:.0f} ms each")
+        self._slow_syncs_s += min(duration_s, self._timeout_s)  # one long stall is no reason to distrust a disk
+        if self._slow_syncs_s > _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
+            self._suspect(Impairment.SLOW_DISK, f"the disk is slow: the last sync took {1000 * duration_s:.0f} ms", now)
 
-    def run(self, now: float, *, waiting_for_disk_since: float) -> None:
-        """Update `status` and the alarm. `waiting_for_disk_since` is inf if no sync or checkpoint is in progress."""
+    def on_heartbeat(self, heartbeat: Heartbeat, now: float) -> None:
+        """Note a heartbeat that Paxos has handled."""
+        if heartbeat.ballot != self._paxos.ballot:
+            return
+        self._leader_context = heartbeat.context
+        # A former leader that got nothing decided stays impaired for as long as it cannot follow the new one either.
+        until = self._suspected_until.get(Impairment.NO_PROGRESS)
+        if until is not None and self._paxos.decided_end < heartbeat.decided_end:
+            self._suspected_until[Impairment.NO_PROGRESS] = max(until, now + 2 * self._timeout_s)
+
+    def check_disk(self, now: float, *, syncing_since: float, checkpointing_since: float, is_backlogged: bool) -> None:
+        """Look for stalls, given when the log's sync and the state's checkpoint began (inf if none is under way)."""
+        stalled_before = now - self._timeout_s
+        reason = f"the disk has stalled: a %s is taking more than {self._timeout_s:g} s"
+        log = reason % "sync of the log" if syncing_since <= stalled_before else None
+        state = reason % "checkpoint of the state" if checkpointing_since <= stalled_before else None
+        self.set_impairment(Impairment.STALLED_LOG, log)
+        self.set_impairment(Impairment.STALLED_STATE, state)
+        # Without a stall, a full backlog is only flow control.
+        is_full = is_backlogged and (log or state)
+        self.set_impairment(Impairment.FULL_BACKLOG, "too many writes are waiting for the disk" if is_full else None)
+
+    def run(self, now: float, *, patience_timeouts: float) -> None:
+        """Publish the impairments and update `status`. A leader may decide nothing for `patience_timeouts`."""
         paxos = self._paxos
-        is_stalled = now - waiting_for_disk_since >= self._timeout_s
-        reason = f"the disk has stalled: a sync is taking more than {self._timeout_s:g} s"
-        self.set_impairment(Impairment.STALLED_DISK, reason if is_stalled else None)
-        if now >= self._slow_disk_until:
-            self.set_impairment(Impairment.SLOW_DISK, None)
-        reasons = dict(sorted(self._reasons.items()))
-        if self._handover.made_no_progress(now):
-            reasons[Impairment.NO_PROGRESS] = "as leader, it got nothing decided although a quorum answered heartbeats"
-        has_reason = bool(reasons.keys() - {Impairment.STALLED_DISK})
-        has_stepped_aside = has_reason and self._handover.has_healthy_quorum and not paxos.is_leader
-        self.status = HealthStatus(tuple(reasons), "; ".join(reasons.values()), has_stepped_aside)
-        if (progress := paxos.progress()) is not None:
-            self._update_alarm(progress, now)
+        progress = paxos.progress()
+        if progress is not None and self._is_stuck(progress, patience_timeouts * progress.election_timeout_s):
+            reason = "as leader, it got nothing decided although a quorum answered heartbeats"
+            self._suspect(Impairment.NO_PROGRESS, reason, now)
+        for impairment in [each for each, until in self._suspected_until.items() if now >= until]:
+            del self._suspected_until[impairment], self._reasons[impairment]
+        impairments = tuple(sorted(self._reasons))
+        publish(paxos, impairments=impairments)
+        if progress is not None:
+            healthy = [m for m, verdict in live_verdicts(progress, now).items() if verdict.fitness is Fitness.HEALTHY]
+            # A new leader has yet to hear from some voters.
+            unknown = [member for member in progress.alive if member not in progress.reports]
+            publish(paxos, lacks_healthy_quorum=not is_joint_quorum(paxos, healthy + unknown))
+            self._leader_context = paxos.context
 
-    def _update_alarm(self, progress: ClusterProgress, now: float) -> None:
-        configuration, reports = self._paxos.configurations()[0].configuration, progress.reports
-        live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
-        impairments = {member: MemberState.decode(report.context).impairment for member, report in reports.items()}
-        out_of_disk = [voter for voter in live if impairments.get(voter) in _OUT_OF_DISK]
-        # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
-        with_room = [voter for voter in live if voter not in out_of_disk]
-        if sum(voter in reports for voter in with_room) >= configuration.quorum_size:
-            member_ids: list[int] = []
-        elif out_of_disk and len(with_room) < configuration.quorum_size:
-            member_ids = sorted(map(node_id_of, out_of_disk))
-        else:
-            return
-        if member_ids != self._store.alarms.members_out_of_disk and (
-            member_ids != self._submitted or now >= self._resubmit_at
-        ):
-            self._submitted, self._resubmit_at = member_ids, now + self._timeout_s
-            self._submit(Entry(disk_alarm=DiskAlarm(member_ids=member_ids)))
+        verdict = judge(impairments)
+        has_stepped_aside = not verdict.is_ready and verdict.fitness > Fitness.RETIRING and self._can_be_spared(verdict)
+        if not has_stepped_aside or verdict.serves is Serves.EVERYTHING:
+            self._useful_at = now
+        # Clients are better off waiting for a checkpoint that is merely long than reconnecting.
+        serves = verdict.serves if now - self._useful_at >= self._timeout_s else Serves.EVERYTHING
+        self.status = HealthStatus(
+            impairments, "; ".join(map(self._reasons.__getitem__, impairments)), has_stepped_aside, serves
+        )
+
+    def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
+        self._reasons[impairment] = reason
+        self._suspected_until[impairment] = now + _SUSPICION_TIMEOUTS * self._timeout_s
+
+    def _can_be_spared(self, verdict: Verdict) -> bool:
+        """Return whether the clients would do better elsewhere.
+
+        Those of a node that cannot serve them need only a leader that works. A node that still can keeps them unless a
+        quorum is healthy, so that trouble that is widespread does not put the whole load on one node.
+        """
+        if self._paxos.is_leader:
+            return False
+        leader = MemberState.decode(self._leader_context)
+        if verdict.serves is Serves.EVERYTHING:
+            return not leader.lacks_healthy_quorum
+        return judge(leader.impairments).may_lead
+
+    def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
+        """Return whether a quorum that could vote answered heartbeats `wait_s` after the last sign of progress.
+
+        A member that lags or has stalled may be unable to vote yet. Another leader would wait for it too.
+        """
+        if progress.waiting_since is None:
+            return False
+        reports, decided_end = progress.reports, self._paxos.decided_end
+        answered = progress.replied_since(progress.waiting_since + wait_s)
+        able = [m for m in answered if reports[m].decided_end >= decided_end and judge_report(reports[m]).votes]
+        return len(able) > 1 and is_joint_quorum(self._paxos, able)  # a sole voter has nobody to hand over to

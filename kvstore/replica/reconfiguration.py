@@ -1,6 +1,6 @@
 """Carries out membership changes: any node takes requests, and the leader makes one change at a time.
 
-The leader proposes a configuration only if a quorum of its voters answers heartbeats. A configuration
+The leader proposes a configuration only if a quorum of its voters answers heartbeats and works. A configuration
 takes effect a fixed number of slots after the one in which it is decided, so the leader fills those slots with no-ops.
 The leader then waits until the configuration is *settled*: a quorum of its voters has put it into effect and synced the
 resulting state to disk. Before that, a power failure could return the voters to the old configuration, whose members
@@ -32,7 +32,8 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress, MemberReport
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Noop, node_id_of
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.handover import best_successor
+from kvstore.replica.handover import CAUGHT_UP_LAG_SLOTS_MAX
+from kvstore.replica.health import VERDICTS, judge_report
 from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
@@ -49,12 +50,11 @@ from kvstore.replica.membership.changes import (
     format_nodes,
     next_configuration,
 )
-from kvstore.replica.membership.member_state import MemberState, publish
+from kvstore.replica.membership.member_state import Impairment, MemberState, publish
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
 from kvstore.system.versions import version_in_use
 
-PROMOTION_LAG_SLOTS_MAX: Final = 128
 _REQUESTS_MAX: Final = 1024
 _EXPIRY_RETRIES: Final = 4  # the leader drops a request that is not repeated within this many retry intervals
 
@@ -298,9 +298,7 @@ class Coordinator:
     def _continue_changes(self, current: ClusterConfiguration, progress: ClusterProgress, now: float) -> None:
         """Take the next step that needs no request: finish a removal or a promotion, or raise the cluster version."""
         if self._config.acceptor_id in current.leaving:
-            if (successor := best_successor(self._paxos)) is not None:
-                self._paxos.transfer_leadership(successor, now)
-            return
+            return  # it is handing over, and its successor continues
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
         if all(_state(report).finalizes_upgrades for report in progress.reports.values()):
@@ -415,7 +413,7 @@ class Coordinator:
                 member,
                 is_reachable=True,
                 lag_slots=report.lag_slots,
-                impairment=state.impairment,
+                impairment=min(state.impairments, key=VERDICTS.__getitem__, default=Impairment.NONE),
                 version=state.version,
             )
         lag_slots = 0 if report is None else self._paxos.status().decided_end - report.decided_end
@@ -439,7 +437,9 @@ def _check_health(
                 RefusalReason.LEARNER_NOT_READY, f"node {node_id_of(voter)} is not responding; is it running?"
             )
         report = progress.reports[voter]
-        if report.lag_slots > PROMOTION_LAG_SLOTS_MAX or _state(report).durable_epoch < current.epoch:
+        if not judge_report(report).may_lead:
+            return Refusal(RefusalReason.LEARNER_NOT_READY, f"{_describe_impaired([voter], progress)}; retry later")
+        if report.lag_slots > CAUGHT_UP_LAG_SLOTS_MAX or _state(report).durable_epoch < current.epoch:
             behind = f"node {node_id_of(voter)} is still catching up ({report.lag_slots} slots behind)"
             return Refusal(RefusalReason.LEARNER_NOT_READY, f"{behind}; retry later")
     for configuration in (target, current):
@@ -450,9 +450,39 @@ def _check_health(
                 f"the change needs {configuration.quorum_size} of the voters {format_nodes(configuration.voters)}; "
                 f"first restart, replace or remove those that are not responding: {silent}",
             )
+    if (refusal := _check_impairments(current, target, progress, live)) is not None:
+        return refusal
     if target.version > version_in_use(current.version):
         return _check_support(target, progress, live)
     return None
+
+
+def _check_impairments(
+    current: ClusterConfiguration, target: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]
+) -> Refusal | None:
+    """Refuse `target` unless the working voters are a quorum of it.
+
+    A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
+    cluster depend on one, but a cluster that already does may change, since that can be the remedy.
+    """
+    # Whether it already does must not depend on whose reply to the latest heartbeat happens to come first.
+    verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
+    lasting = [m for m, verdict in verdicts.items() if verdict.may_lead and verdict.has_room and m in progress.alive]
+    must_last = is_quorum(current, lasting)
+    working = [member for member in live if (member in lasting if must_last else verdicts[member].votes)]
+    if is_quorum(target, working):
+        return None
+    impaired = [voter for voter in target.voters if voter in live and voter not in working]
+    return Refusal(
+        RefusalReason.NO_QUORUM,
+        f"the change needs {target.quorum_size} working voters among {format_nodes(target.voters)}, but "
+        f"{_describe_impaired(impaired, progress)}; first mend, replace or remove those",
+    )
+
+
+def _describe_impaired(members: list[AcceptorId], progress: ClusterProgress) -> str:
+    reasons = {node_id_of(member): _state(progress.reports[member]).impairments for member in members}
+    return " and ".join(f"node {n} is impaired ({', '.join(map(str, each))})" for n, each in reasons.items())
 
 
 def _check_support(target: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]) -> Refusal | None:

@@ -38,13 +38,15 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.disk_alarm import DiskAlarmProposer
 from kvstore.replica.handover import Handover, best_successor
-from kvstore.replica.health import Health
+from kvstore.replica.health import Health, judge_report
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.maintenance import MaintenanceScheduler
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -183,7 +185,8 @@ class Replica:
             send=self._send,
         )
         self._handover = Handover(paxos, priority=config.leader_priority)
-        self.health = Health(paxos, store, self._handover, submit=self.writes.submit_without_deduplication)
+        self.health = Health(paxos)
+        self._disk_alarm = DiskAlarmProposer(paxos, store, submit=self.writes.submit_without_deduplication)
         self._corrupt_alarm = corrupt_alarm_entry(config.acceptor_id)
         self._corruption: StateCorrupt | None = None  # set while quarantined
         self._quarantine_reported = False
@@ -198,7 +201,7 @@ class Replica:
                 self._paxos.receive(sender, message, now)
             case Heartbeat():
                 self._paxos.receive(sender, message, now)
-                self._handover.on_heartbeat(message, now)
+                self.health.on_heartbeat(message, now)
             case Accept() | Decided():
                 # While backlogged, leave it to retransmission or catch-up to bring these slots again.
                 if not self.is_backlogged:
@@ -290,12 +293,12 @@ class Replica:
     def quarantine(self, reason: StateCorrupt) -> None:
         """Stop using a corrupt state machine and propose the CORRUPT alarm. Idempotent.
 
-        The replica no longer applies slots or responds to clients. It still votes, and a leader keeps leading until
-        another node takes over, because consensus does not depend on the state machine.
+        The replica no longer applies slots or responds to clients. It still votes, and leads until it has handed over,
+        because consensus does not depend on the state machine.
         """
         if self._corruption is None:
             self._corruption = reason
-            self.decline_leadership()
+            self.health.set_impairment(Impairment.CORRUPT_STATE, "its state is corrupt")
             self.writes.submit_without_deduplication(self._corrupt_alarm)
 
     @property
@@ -326,17 +329,32 @@ class Replica:
         """The presumed leader, which may be this node."""
         return self._paxos.leader
 
-    def decline_leadership(self) -> None:
-        """Keep leaders from choosing this node for its priority. Call this before stopping."""
-        self._handover.decline_leadership()
+    def check_health(self, now: float) -> None:
+        """Update and publish this node's health and, as leader, start a handover if one is due. Runs periodically."""
+        health, is_leaving = self.health, self._paxos.config.acceptor_id in self.membership.configuration.leaving
+        health.set_impairment(Impairment.LEAVING, "it is being removed from the cluster" if is_leaving else None)
+        health.check_disk(
+            now,
+            syncing_since=self.log_queue.syncing_since,
+            checkpointing_since=self._checkpointing_since,
+            is_backlogged=self.is_backlogged,
+        )
+        health.run(now, patience_timeouts=self._handover.wait_timeouts)
+        self._handover.run(now)
 
     def transfer_leadership(self, now: float, *, to: AcceptorId | None = None) -> AcceptorId | None:
-        """Start a transfer to `to` or to the best successor. Return the target, or None if no transfer is possible."""
-        successor = best_successor(self._paxos)
-        if successor is not None:
-            successor = to or successor
-            self._paxos.transfer_leadership(successor, now)
-        return successor
+        """Start an operator's transfer to `to` or to the best successor, and return the target.
+
+        Returns:
+            None if this node does not lead, no other voter is alive, or `to` has reported that it cannot lead.
+        """
+        progress, successor = self._paxos.progress(), best_successor(self._paxos)
+        if progress is None or successor is None:
+            return None
+        if to is not None and to in progress.reports and not judge_report(progress.reports[to]).may_lead:
+            return None
+        self._paxos.transfer_leadership(to or successor, now)
+        return to or successor
 
     def run_loop_iteration(self, now: float) -> Iterator[Step]:
         """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
@@ -363,10 +381,10 @@ class Replica:
     def _run_periodic_checks(self, now: float) -> None:
         """Run the policies that no request waits for. Heartbeats and election timers wake the node often enough."""
         self._check_at = now + self._paxos.config.heartbeat_s / 2
-        self._handover.run(now)
+        self.check_health(now)
         if self._corruption is not None:
             return
-        self.health.run(now, waiting_for_disk_since=min(self.log_queue.syncing_since, self._checkpointing_since))
+        self._disk_alarm.run(now)
         if self._paxos.leadership_changed or self._is_replaying:
             return
         commands = self._maintenance.take_due_commands(now)  # a follower keeps the timers running too

@@ -24,6 +24,7 @@ from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.paxos.types import node_id_of
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.transport import PeerTransport
+from kvstore.replica.health import live_verdicts
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
@@ -231,10 +232,10 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
                 lags[peer] = max(0, status.decided_end - report.decided_end if is_silent else report.lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
     yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", ages)
-    responsive = {member for member in progress.reports if not progress.is_silent(member, now)}
+    working = {member for member, verdict in live_verdicts(progress, now).items() if verdict.votes}
     # During a membership change, both the old and the new voters need a quorum.
     configurations = [entry.configuration for entry in replica.configurations()]
-    tolerance = min(len(responsive.intersection(each.voters)) - each.quorum_size for each in configurations)
+    tolerance = min(len(working.intersection(each.voters)) - each.quorum_size for each in configurations)
     yield GaugeMetricFamily("kvstore_cluster_failure_tolerance", "Further voters that may fail.", tolerance)
 
 

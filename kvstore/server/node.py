@@ -14,7 +14,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import ExitStack, aclosing, closing
+from contextlib import ExitStack, aclosing, closing, suppress
 from functools import partial
 from typing import assert_never
 
@@ -29,6 +29,7 @@ from kvstore.acceptor_log.records import encode_value
 from kvstore.api.backend import HeaderFields, Listeners, NodeLimits, NodeStatus
 from kvstore.api.client_requests import ClientRequests
 from kvstore.api.errors import (
+    BadLeaderTransferee,
     LeaderTransferTimedOut,
     Quarantined,
     SnapshotFailed,
@@ -43,7 +44,7 @@ from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.thrifty import ThriftySender
 from kvstore.peers.transport.transport import PeerTransport
-from kvstore.replica.health import HealthStatus
+from kvstore.replica.health import Fitness, HealthStatus, judge
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
@@ -70,6 +71,8 @@ from kvstore.system.platform import monotonic_clock
 logger = logging.getLogger(__name__)
 
 _Entries = tuple[DecidedEntry, ...]
+
+_HANDOVER_TIMEOUT_S = 2.0
 
 _APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
@@ -256,19 +259,20 @@ class Node(ClientRequests):
     # Stepping aside
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
-        """Step aside for `reason` if the cluster can spare this node, or with None come back. See `Health`."""
+        """Report an impairment with its `reason`, or with None its end. See `kvstore.replica.health`."""
         self.replica.health.set_impairment(impairment, reason)
 
     def _report_health(self) -> None:
         before, health = self.health, self.replica.health.status
         self.health = health
-        if (health.impairments, health.has_stepped_aside) != (before.impairments, before.has_stepped_aside):
+        if health != before._replace(reason=health.reason):
+            self._follow_health()
             if health.has_stepped_aside:
-                logger.warning("stepped aside", extra={"reason": health.reason})
-            elif health.impairments:
-                logger.warning("impaired, but still in service", extra={"reason": health.reason})
-            else:
+                logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
+            elif not health.impairments:
                 logger.info("no longer impaired")
+            elif judge(health.impairments).fitness is not Fitness.RETIRING:  # whoever retires the node says why
+                logger.warning("impaired, but still in service", extra={"reason": health.reason})
             self.health_listeners.notify()
         had_alarm, self._has_nospace_alarm = (
             self._has_nospace_alarm,
@@ -286,32 +290,40 @@ class Node(ClientRequests):
 
     # Leadership
 
-    async def transfer_leadership(self, to: AcceptorId | None = None) -> None:
-        """Transfer leadership to `to` or to any suitable voter, and wait until this node has stepped down.
+    async def wait_for_handover(self) -> None:
+        """Have a leader that has just become impaired hand over if it can, and wait briefly until it has."""
 
-        Returns immediately if this node is not the leader or there is no successor.
-        """
-        selection: asyncio.Future[AcceptorId | None] = asyncio.get_running_loop().create_future()
+        def is_handing_over(now: float) -> bool:
+            self.replica.check_health(now)
+            return (progress := self.replica.progress()) is not None and progress.is_transferring
 
-        def start_transfer(now: float) -> None:
-            if not selection.done():  # the caller may have been cancelled
-                selection.set_result(self.replica.transfer_leadership(now, to=to))
-
-        self.post(start_transfer)
-        successor = await selection
-        if successor is None:
-            return
-        logger.info("transferring leadership", extra={"successor": node_id_of(successor)})
-        while self.is_leader:
-            await self._wait_leadership_change()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HANDOVER_TIMEOUT_S):
+                if await between_iterations(self.post, is_handing_over):
+                    logger.info("transferring leadership", extra={"reason": self.replica.health.status.reason})
+                    await self._wait_until_deposed()
 
     async def move_leader(self, target: int) -> None:
-        """Transfer leadership to `target`. Raise `LeaderTransferTimedOut` if a different node ends up as leader."""
-        await self.transfer_leadership(self.configuration().acceptor_id_of(NodeId(target)))
+        """Transfer leadership to `target`.
+
+        Raises:
+            BadLeaderTransferee: If it cannot lead.
+            LeaderTransferTimedOut: If a different node ends up as leader.
+        """
+        to = self.configuration().acceptor_id_of(NodeId(target))
+        if await between_iterations(self.post, partial(self.replica.transfer_leadership, to=to)):
+            logger.info("transferring leadership", extra={"successor": target})
+            await self._wait_until_deposed()
+        elif self.is_leader:
+            raise BadLeaderTransferee
         while (leader := self.status().leader) is None:
             await self._wait_leadership_change()
         if leader != target:
             raise LeaderTransferTimedOut
+
+    async def _wait_until_deposed(self) -> None:
+        while self.is_leader:
+            await self._wait_leadership_change()
 
     async def _wait_leadership_change(self) -> None:
         self._leadership_changed.clear()

@@ -103,7 +103,6 @@ from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 logger = logging.getLogger(__name__)
 
-_LEADERSHIP_TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
 _QUARANTINE_TIMEOUT_S: Final = 5.0
@@ -308,10 +307,8 @@ class Server(PeerHandler):
     async def stop(self) -> None:
         """Transfer leadership, drain requests and release all resources. Calling it again does nothing."""
         if self._node_task is not None and not self.failure.done():
-            self._started_node().replica.decline_leadership()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LEADERSHIP_TRANSFER_TIMEOUT_S):
-                    await self._started_node().transfer_leadership()
+            self._started_node().set_impairment(Impairment.STOPPING, "it is stopping")
+            await self._started_node().wait_for_handover()
         await self._cleanup.aclose()
 
     async def crash(self) -> None:
@@ -654,7 +651,7 @@ class Server(PeerHandler):
         with contextlib.suppress(TimeoutError):  # there may be no quorum
             async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
                 await node.wait_corrupt_alarm()
-                await node.transfer_leadership()
+                await node.wait_for_handover()
         if was_corrupt_before:
             logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
             await asyncio.sleep(_REBUILD_BACKOFF_S)

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.api.frontend import Frontend, ServingState
 from kvstore.net.resolver import resolve_listener
-from kvstore.replica.health import HealthStatus
+from kvstore.replica.health import HealthStatus, Serves
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.tls import NodeTls
 
@@ -56,7 +56,7 @@ def serving_state(facts: NodeFacts) -> ServingState:
         state = ServingState("this node is being removed from the cluster")
     else:
         state = ServingState(is_healthy=facts.has_leader and not facts.health.has_stepped_aside)
-    return state._replace(refuses_grpc=facts.health.turns_clients_away)
+    return state._replace(refuses_grpc=facts.health.serves is Serves.NOTHING)
 
 
 async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeTls) -> None:

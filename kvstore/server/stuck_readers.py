@@ -8,7 +8,6 @@ that grows with the database, so it hands over leadership first.
 import asyncio
 import logging
 import sqlite3
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +15,7 @@ from kvstore.acceptor_log.schema import clear_scratch_file
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.snapshot.files import replace_state
 from kvstore.peers.snapshot.send import between_iterations
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.server.node import Node
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,6 @@ logger = logging.getLogger(__name__)
 WAL_BYTES_MAX: Final = 64 << 20
 _CHECK_INTERVAL_S: Final = 1.0
 _RETRY_S: Final = 30.0
-_TRANSFER_TIMEOUT_S: Final = 2.0
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
@@ -55,10 +54,10 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
             continue
         problem: str | None = "there is no room for a copy"
         if store.size_in_use_bytes() < disk_space.available_bytes:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
-                    await node.transfer_leadership()
+            node.set_impairment(Impairment.COPYING_STATE, "it is moving to a copy of its state")
+            await node.wait_for_handover()
             problem = await between_iterations(node.post, move_to_copy)
+            node.set_impairment(Impairment.COPYING_STATE, None)
         if problem is not None:
             logger.warning("another program is holding state.db; close it", extra={"reason": problem})
             await asyncio.sleep(_RETRY_S)

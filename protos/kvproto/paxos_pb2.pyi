@@ -191,20 +191,20 @@ class HeartbeatReply(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ..., is_syncing: bool = ...) -> None: ...
 
 class MemberState(_message.Message):
-    __slots__ = ("durable_epoch", "version", "impairment", "priority", "lacks_healthy_quorum", "finalizes_upgrades")
+    __slots__ = ("durable_epoch", "version", "priority", "lacks_healthy_quorum", "finalizes_upgrades", "impairments")
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     LACKS_HEALTHY_QUORUM_FIELD_NUMBER: _ClassVar[int]
     FINALIZES_UPGRADES_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENTS_FIELD_NUMBER: _ClassVar[int]
     durable_epoch: int
     version: int
-    impairment: int
     priority: int
     lacks_healthy_quorum: bool
     finalizes_upgrades: bool
-    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ...) -> None: ...
+    impairments: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ..., impairments: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Receiving(_message.Message):
     __slots__ = ()

@@ -27,11 +27,12 @@ SYNC = "etcd_disk_wal_fsync_duration_seconds"
         ({"etcd_mvcc_db_total_size_in_bytes": 1}, "0 MiB of disk space"),
         ({"kvstore_alarm_active": 1}, "NOSPACE alarm"),
         ({"kvstore_tls_certificate_expiry_timestamp_seconds": 1}, "0 days left"),
+        ({"kvstore_impaired": 1}, "impaired: stalled state"),
     ],
 )
 def test_problem_is_found(metrics, problem):
     healthy = NodeReport("a:1", leader=1)
-    labels = {"alarm": "NOSPACE", "certificate": "ca", "port": "peer"}
+    labels = {"alarm": "NOSPACE", "certificate": "ca", "port": "peer", "reason": "stalled_state"}
     other = NodeReport("b:1", leader=1, samples=[Sample(name, labels, value) for name, value in metrics.items()])
     assert not list(diagnose([healthy], []))
     assert problem in str(list(diagnose([healthy, other], [])))

@@ -14,7 +14,7 @@ from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
 from kvstore.api import ApiError, Context, Method, all_methods
-from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
+from kvstore.api.backend import HeaderFields, Listeners, NodeLimits, NodeStatus, SessionResultsCallback
 from kvstore.api.method import Handler
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
@@ -54,6 +54,8 @@ class FakeReplica:
         self.store = Store(self._connection)
         self.limits = NodeLimits()
         self.has_caught_up = True
+        self.cannot_apply = ""
+        self.cannot_apply_listeners = Listeners()
         self.quorum = asyncio.Event()
         self.quorum.set()
         self.has_leader = True

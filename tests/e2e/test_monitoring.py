@@ -53,6 +53,7 @@ SCENARIOS = [
     ("NoLeader", {"up{}": "1", "etcd_server_is_leader{}": "0"}),
     ("NoFailureTolerance", {"kvstore_cluster_failure_tolerance{}": "0", "kvstore_cluster_voters{}": "3"}),
     ("", {"kvstore_cluster_failure_tolerance{}": "0", "kvstore_cluster_voters{}": "1"}),
+    ("DiskStalled", {'kvstore_impaired{reason="stalled_log"}': "1"}),
     ("NodeSteppedAside", {'kvstore_node_state{state="stepped_aside"}': "1"}),
     ("NodeNotVoting", {"kvstore_voting{}": "0", "etcd_server_is_learner{}": "0"}),
     ("", {"kvstore_voting{}": "0", "etcd_server_is_learner{}": "1"}),

@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,8 +26,10 @@ from tests.e2e.clusters import (
     status_of,
     wait_for_output,
 )
+from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.failing_disk import FailingDisk
 from tests.http_client import fetch_status_and_body
+from tests.metrics import scrape
 from tests.waiting import WAIT_S, block_until, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.needs("cc")]
@@ -155,6 +157,27 @@ def test_leader_with_a_stalled_disk_hands_over(cluster: LocalCluster, disk: Fail
         block_until(lambda: cluster.leader() != stalled)
         retry(client.put, "key", "value")
         disk.repair()
+
+
+@pytest.mark.needs("etcdctl")
+def test_etcd_clients_leave_a_node_whose_state_has_stalled(cluster: LocalCluster, disk: FailingDisk) -> None:
+    stalled = cluster.wait_settled()
+    etcdctl = Etcdctl(*cluster.endpoints)
+    with connect(cluster, *followers_of(cluster)) as client, ExitStack() as streams:
+        revision = client.put("key", "before").revision
+        # Each client picks its node at random, so add watches until the right node has one.
+        watches = []
+        while not scrape(cluster.endpoint(stalled))("etcd_debugging_mvcc_watcher_total"):
+            watches.append(streams.enter_context(etcdctl.stream("watch", "key", f"--rev={revision}")))
+            assert [watches[-1]() for _ in range(3)] == ["PUT\n", "key\n", "before\n"]
+        disk.fail(f"stall {cluster.node_dir(stalled)}/state.db")
+        with writing(client, value_bytes=LARGE):
+            wait_for_output(cluster, stalled, "without_applying")
+        assert etcdctl("lock", "name", "echo", "held") == "held\n"
+        for _ in range(9):
+            assert etcdctl("put", "key", "during") == "OK\n"
+        for read_line in watches:
+            assert [read_line() for _ in range(3)] == ["PUT\n", "key\n", "during\n"]
 
 
 def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) -> None:

@@ -22,6 +22,7 @@ from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.recovery import replica as recovery
 from kvstore.replica.applier import Applier
 from kvstore.replica.handover import Handover
+from kvstore.replica.health import Health
 from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.state.store import Store
@@ -182,17 +183,17 @@ MUTANTS: Final = (
     # Slow disks
     Mutant(
         "hands over although the other disks have stalled too",
-        Edit(Handover._is_stuck, " and not reports[m].is_syncing", ""),
+        Edit(Health._is_stuck, " and judge_report(reports[m]).votes", ""),
         test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
     ),
     Mutant(
         "hands over before the followers can report their own stall",
-        Edit(Handover._hand_over_if_due, ">= timeout_s / 2", ">= 0"),
+        Edit(Handover.run, ">= timeout_s / 2", ">= 0"),
         test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
     ),
     Mutant(
-        "hands over although the healthy voters are no quorum",
-        Edit(Handover._hand_over_if_due, "fit if self.has_healthy_quorum else []", "fit"),
+        "hands over although the working voters are no quorum",
+        Edit(Handover._has_working_quorum, " if verdict.votes", ""),
         test="tests/sim/test_slow_disks.py::test_stall_of_a_majority_causes_no_election",
     ),
     Mutant(

@@ -82,7 +82,7 @@ MUTANTS: Final = (
     Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
     Mutant(
         "keeps leading after its removal",
-        Edit(Coordinator._continue_changes, "self._paxos.transfer_leadership(successor, now)", "pass"),
+        Edit(Replica.check_health, "if is_leaving else None", "if False else None"),
     ),
     Mutant(
         "keeps running after its removal",

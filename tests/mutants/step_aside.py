@@ -3,9 +3,14 @@
 from typing import Final
 
 from kvstore.acceptor_log.space import DiskSpace
+from kvstore.api.base import Service
+from kvstore.api.client_requests import ClientRequests
+from kvstore.api.concurrency import WaitQueues
+from kvstore.api.watch import WatchService
 from kvstore.paxos.election import Election
 from kvstore.paxos.proposer import Proposer
-from kvstore.replica import quota
+from kvstore.replica import handover, quota, reconfiguration
+from kvstore.replica.disk_alarm import DiskAlarmProposer
 from kvstore.replica.handover import Handover, campaign_delay_s
 from kvstore.replica.health import Health
 from kvstore.replica.quota import Quota
@@ -14,36 +19,38 @@ from tests.mutants.mutant import Edit, Mutant
 _SCENARIOS: Final = "tests/sim/test_step_aside.py"
 
 _PRIORITY: Final = "tests/sim/test_leader_priority.py"
+_STALLS: Final = "tests/sim/test_stalled_state.py"
+_CLIENTS: Final = "tests/server/test_stalled_state.py"
 
 MUTANTS: Final = (
     Mutant(
         "keeps leading although nothing is decided",
-        Edit(Handover._is_stuck, "if progress.waiting_since is None:", "if True:"),
+        Edit(Health._is_stuck, "if progress.waiting_since is None:", "if True:"),
         test=f"{_SCENARIOS}::test_leader_that_gets_nothing_decided_hands_over",
     ),
     Mutant(
         "keeps leading with a slow disk",
-        Edit(Handover._hand_over_if_due, "preferred = fit if self.has_healthy_quorum else []", "preferred = []"),
+        Edit(handover._rank, "return verdict.fitness, state", "return Fitness.HEALTHY, state"),
         test=f"{_SCENARIOS}::test_leader_with_a_slow_disk_hands_over",
     ),
     Mutant(
         "hands over without backing off",
-        Edit(Handover._hand_over_if_due, "2 * self._backoff", "self._backoff"),
+        Edit(Handover.run, "2 * self._backoff", "self._backoff"),
         test=f"{_SCENARIOS}::test_handovers_slow_down_if_every_leader_is_stuck",
     ),
     Mutant(
         "raises NOSPACE for one full disk",
-        Edit(Health._update_alarm, "member_ids: list[int] = []", "member_ids = sorted(map(node_id_of, out_of_disk))"),
+        Edit(DiskAlarmProposer.run, "member_ids: list[int] = []", "member_ids = sorted(map(node_id_of, out_of_disk))"),
         test=f"{_SCENARIOS}::test_full_disk_stops_only_its_node",
     ),
     Mutant(
         "counts a node that is down as having room",
-        Edit(Health._update_alarm, "if not progress.is_silent(voter, now)", "if True"),
+        Edit(DiskAlarmProposer.run, "if not progress.is_silent(voter, now)", "if True"),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",
     ),
     Mutant(
         "steps aside although it is needed",
-        Edit(Health.run, " and self._handover.has_healthy_quorum", ""),
+        Edit(Health._can_be_spared, "not leader.lacks_healthy_quorum", "True"),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",
     ),
     Mutant(
@@ -71,20 +78,66 @@ MUTANTS: Final = (
         Edit(quota._reject_without_logging_values, "batch.quota_room.SetInParent()", "pass"),
         test="tests/replica/test_quota.py::test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first",
     ),
+    # A stalled state
+    Mutant(
+        "stays a stalled leader unless a quorum is in perfect health",
+        Edit(Handover._has_working_quorum, "if verdict.votes", "if verdict.fitness is Fitness.HEALTHY"),
+        test=f"{_STALLS}::test_leader_hands_over_whatever_else_is_wrong",
+    ),
+    Mutant(
+        "waits for the backoff although it has stalled",
+        Edit(Handover.run, ">= timeout_s / 2", ">= self._backoff * timeout_s / 2"),
+        test=f"{_STALLS}::test_leader_hands_over_as_fast_after_earlier_stalls",
+    ),
+    Mutant(
+        "keeps the clients of a stalled node unless a quorum is in perfect health",
+        Edit(Health._can_be_spared, "if verdict.serves is Serves.EVERYTHING:", "if True:"),
+        test=f"{_STALLS}::test_waiter_is_sent_away_and_blocks_nobody",
+    ),
+    Mutant(
+        "serves with a full backlog",
+        Edit(Health.check_disk, "is_backlogged and (log or state)", "False"),
+        test=f"{_STALLS}::test_node_with_a_stalled_log_serves_until_its_backlog_is_full",
+    ),
+    Mutant(
+        "keeps watches open although it cannot apply",
+        Edit(WatchService._end_streams, "in self._calls:", "in ():"),
+        test=f"{_STALLS}::test_waiter_is_sent_away_and_blocks_nobody",
+    ),
+    Mutant(
+        "waits for the deletion of a waiter's key although it cannot apply",
+        Edit(WaitQueues._wait, "if not self._backend.cannot_apply:", "if True:"),
+        test=f"{_STALLS}::test_waiter_is_sent_away_and_blocks_nobody",
+    ),
+    Mutant(
+        "takes writes although it cannot apply",
+        Edit(Service.enter_window, "if self._backend.cannot_apply:", "if False:"),
+        test=f"{_CLIENTS}::test_node_refuses_exactly_the_calls_that_would_wait",
+    ),
+    Mutant(
+        "takes linearizable reads although it cannot apply",
+        Edit(ClientRequests.wait_for_read_index, "if self.cannot_apply:", "if False:"),
+        test=f"{_CLIENTS}::test_node_refuses_exactly_the_calls_that_would_wait",
+    ),
+    Mutant(
+        "removes a voter that an impaired one cannot replace",
+        Edit(reconfiguration._check_impairments, "if is_quorum(target, working):", "if True:"),
+        test="tests/replica/membership/test_changes.py::test_change_that_relies_on_an_impaired_voter_is_refused",
+    ),
     # Leader priority
     Mutant(
         "transfers leadership to a voter of equal priority",
-        Edit(Handover._hand_over_if_due, "priority > self._priority", "priority >= self._priority"),
+        Edit(Handover.run, "> own_rank", ">= own_rank"),
         test=f"{_PRIORITY}::test_equal_priorities_cause_no_transfer",
     ),
     Mutant(
         "transfers leadership to a preferred voter as soon as it replies",
-        Edit(Handover._hand_over_if_due, "self._preferred_since.get(voter, now)", "-inf"),
+        Edit(Handover.run, "self._fitter_since.get(voter, now)", "0.0"),
         test=f"{_PRIORITY}::test_node_in_a_restart_loop_is_not_made_leader",
     ),
     Mutant(
         "repeats failing transfers to a preferred voter without backoff",
-        Edit(Handover._hand_over_if_due, "2 * self._backoff", "2 * self._backoff if is_stuck else 1"),
+        Edit(Handover.run, "2 * self._backoff", "2 * self._backoff if is_urgent else 1"),
         test=f"{_PRIORITY}::test_priority_zero_leads_only_while_no_other_voter_can",
     ),
     Mutant(

@@ -155,13 +155,12 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert not victim.quarantine_reports
 
 
-def test_quarantined_leader_keeps_leading_and_voting() -> None:
+def test_quarantined_leader_hands_over_and_keeps_voting() -> None:
     cluster, leader, other, offline = cluster_with_published_members()
     cluster.crash(offline.node_id)
     leader.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: alarmed_ids(other) == [leader.node_id])
-    assert [report.alarm_decided for report in leader.quarantine_reports] == [False, True]
-    assert leader.replica.transfer_leadership(cluster.now) == other.node_id
+    cluster.run_until(lambda: [report.alarm_decided for report in leader.quarantine_reports] == [False, True])
     cluster.run_until(lambda: other.replica.status().leader == other.node_id)
     assert_puts_succeed(cluster, other)
 

@@ -12,6 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 from kvstore.acceptor_log.errors import DiskFull, LogWriteFailed
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import Forward
 from kvstore.server.advertise import publish_member
 from kvstore.server.node import _BACKUPS_MAX, Node
@@ -127,21 +128,26 @@ async def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: 
     assert not has_pending_requests(follower)
 
 
+async def retire(node: Node) -> None:
+    node.set_impairment(Impairment.COPYING_STATE, "test")
+    await node.wait_for_handover()
+
+
 async def test_leadership_transfer(cluster: VirtualCluster) -> None:
     leader = cluster.node(cluster.leader)
-    await leader.transfer_leadership()
+    await retire(leader)
     assert not leader.is_leader
     await until(lambda: any(node.is_leader for node in nodes_of(cluster) if node is not leader))
     assert isinstance(await leader.write(put(b"after")), PutResponse)
 
 
 async def test_leadership_transfer_returns_on_a_follower(cluster: VirtualCluster) -> None:
-    await follower_of(cluster).transfer_leadership()
+    await retire(follower_of(cluster))
 
 
 @single_node
 async def test_leadership_transfer_returns_on_a_single_node(cluster: VirtualCluster) -> None:
-    await cluster.node(1).transfer_leadership()
+    await retire(cluster.node(1))
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from kvstore.replica.health import HealthStatus
+from kvstore.replica.health import HealthStatus, Serves
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.server.serving import NodeFacts, StartStep, serving_state
 
@@ -12,7 +12,8 @@ FETCHING, WAITING = StartStep("fetching a snapshot"), StartStep("waiting for nod
 HEALTHY = HealthStatus()
 STILL_NEEDED = HealthStatus((Impairment.SLOW_DISK,), "slow")
 LOW_ON_SPACE = HealthStatus((Impairment.LOW_DISK_SPACE,), "low", has_stepped_aside=True)
-NO_ROOM = HealthStatus((Impairment.NO_ROOM_FOR_SNAPSHOT,), "full", has_stepped_aside=True)
+NO_ROOM = HealthStatus((Impairment.NO_ROOM_FOR_SNAPSHOT,), "full", has_stepped_aside=True, serves=Serves.NOTHING)
+STALLED = HealthStatus((Impairment.STALLED_STATE,), "stalled", has_stepped_aside=True, serves=Serves.WITHOUT_APPLYING)
 EITHER = (False, True)
 ALL_FACTS = [
     NodeFacts(*values)
@@ -22,7 +23,7 @@ ALL_FACTS = [
         (None, "node 2 differs"),
         EITHER,
         EITHER,
-        (HEALTHY, STILL_NEEDED, LOW_ON_SPACE, NO_ROOM),
+        (HEALTHY, STILL_NEEDED, LOW_ON_SPACE, NO_ROOM, STALLED),
     )
 ]
 

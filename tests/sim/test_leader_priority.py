@@ -79,9 +79,9 @@ def test_priority_zero_leads_only_while_no_other_voter_can() -> None:
 def test_planned_transfer_picks_the_highest_priority() -> None:
     world = start_world(leader_priorities=(3, 1, 2))
     settle(world, on=1)
-    world.machines[1].run_on_replica(lambda replica, _now: replica.decline_leadership())
     elected = record_elections(world)
-    world.machines[1].transfer_leadership()
+    world.machines[1].replica.health.set_impairment(Impairment.STOPPING, "test")
+    assert world.run_until(lambda: elected == [3], within_s=0.3)
     world.run_for(10.0)
     assert elected == [3]
 

@@ -57,7 +57,7 @@ def test_stalled_follower_serves_its_clients() -> None:
         world.run_for(0.2)
     assert world.scheduler.now - started_at < STALL_S
     health = world.machines[follower].replica.health.status
-    assert (health.impairments, health.has_stepped_aside) == ((Impairment.STALLED_DISK,), False)
+    assert (health.impairments, health.has_stepped_aside) == ((Impairment.STALLED_LOG,), False)
 
 
 def test_stalled_leader_serves_until_it_has_handed_over() -> None:

@@ -3,7 +3,7 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
 
-from kvstore.replica.health import HealthStatus
+from kvstore.replica.health import HealthStatus, Serves
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.engine.network import LinkFault
@@ -71,7 +71,7 @@ def test_full_disk_stops_only_its_node(is_leader: bool) -> None:
     machine.disk.volume.fill(leave_bytes=0)
     wait(world, lambda: health(world, victim).has_stepped_aside)
     assert wait_for_election(world) != victim
-    assert not health(world, victim).turns_clients_away
+    assert health(world, victim).serves is Serves.EVERYTHING
     assert_writable(world, victim)
 
     starts = collect_events(world, ProcessStarted)
@@ -123,7 +123,7 @@ def test_leader_that_gets_nothing_decided_hands_over(nodes: int) -> None:
     requests = [send(world, node, Put(b"k", b"%d" % node)) for node in world.machine_ids]
     assert world.run_until(lambda: all(request.replies for request in requests), within_s=4.0)
     assert all(isinstance(request.reply, PutResponse) for request in requests)
-    wait(world, lambda: health(world, leader).turns_clients_away)
+    wait(world, lambda: health(world, leader).serves is Serves.NOTHING)
     assert health(world, leader).impairments == (Impairment.NO_PROGRESS,)
     assert_recovers(world)
 
@@ -151,7 +151,7 @@ def test_leader_with_a_slow_disk_hands_over() -> None:
         world.run_for(0.1)
     wait(world, lambda: health(world, leader).has_stepped_aside)
     assert health(world, leader).impairments == (Impairment.SLOW_DISK,)
-    assert not health(world, leader).turns_clients_away
+    assert health(world, leader).serves is Serves.EVERYTHING
     started_at = world.scheduler.now
     assert_writable(world, follower, count=10)
     assert world.scheduler.now - started_at < 0.5

@@ -17,7 +17,7 @@ from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method, StreamHandler
-from kvstore.api.errors import TooManyRequests
+from kvstore.api.errors import CannotApply, TooManyRequests
 from kvstore.api.frontend.admission import (
     ANONYMOUS_MESSAGE_BYTES_MAX,
     REQUEST_COPIES,
@@ -48,6 +48,8 @@ ANONYMOUS_CHECK_S: Final = 10.0
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
 _SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
 _STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
+_GO_CLIENT_RETRIES: Final = "there is no connection available"
+"""The only answer after which etcd's Go client, which sends to all its endpoints in turn, retries a write."""
 
 
 class _StreamCall(StreamWriter):
@@ -442,5 +444,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         self.batched_metadata = None
-        self._calls.end(stream_id, api_error.code, api_error.message)
+        message = api_error.message
+        if type(api_error) is CannotApply and (stream := self._calls.streams.get(stream_id)) is not None:
+            self._connection.drain()  # a load balancer can choose another node only for a new connection
+            if "grpc-go/" in dict(stream.headers.metadata).get("user-agent", ""):
+                message = _GO_CLIENT_RETRIES
+        self._calls.end(stream_id, api_error.code, message)
         self.flush_soon()

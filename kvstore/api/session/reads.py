@@ -70,7 +70,7 @@ class SessionReads:
         self._tasks: dict[asyncio.Task[None], int] = {}  # maps each task to its batch's size in bytes
         self._request_bytes = 0
         self.failure: BaseException | None = None
-        """A read's unexpected exception. The stream must fail with this exception, or reads stay unanswered."""
+        """What the stream must fail with, or reads stay unanswered."""
 
     def start(self, batch: ClientBatch) -> None:
         """Start serving the reads and gets of `batch`."""

@@ -67,6 +67,7 @@ class SessionService(KvService):
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.listeners.add(stream.reject_unproposed_writes)
+        remove_health_listener = self._backend.cannot_apply_listeners.add(stream.on_cannot_apply)
         reader = self._readers[session] = context.account.spawn(stream.receive(batches))
         # Wake `stream.responses` when the reader ends, so that the response stream ends or fails too.
         reader.add_done_callback(lambda _: stream.buffer.wake_sender())
@@ -81,6 +82,7 @@ class SessionService(KvService):
                 del self._readers[session]
             remove_leader_listener()
             unsubscribe()
+            remove_health_listener()
             self._backend.detach_session(session, stream.on_results)
             stream.abandon_writes()
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)

@@ -21,7 +21,7 @@ from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import NoLeaderMonitor
-from kvstore.api.errors import ApiError, NoLeader
+from kvstore.api.errors import ApiError, CannotApply, NoLeader
 from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
@@ -142,12 +142,16 @@ class SessionStream:
 
     def reject_unproposed_writes(self) -> None:
         """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
-        self._reject_no_leader(
-            [sequence for sequence in self._pending if self._backend.withdraw_write(self._session, sequence)]
-        )
+        withdrawn = [sequence for sequence in self._pending if self._backend.withdraw_write(self._session, sequence)]
+        self._reject(withdrawn, NoLeader())
 
-    def _reject_no_leader(self, sequences: list[int]) -> None:
-        rejection = Rejection(NoLeader().code, NoLeader().message)
+    def on_cannot_apply(self) -> None:
+        """End the stream, so that the client resumes it elsewhere. One that returns can still read serializably."""
+        self.reads.failure = CannotApply(self._backend.cannot_apply)
+        self.buffer.wake_sender()
+
+    def _reject(self, sequences: list[int], error: ApiError) -> None:
+        rejection = Rejection(error.code, error.message)
         self.on_results([(sequence, rejection) for sequence in sequences])
 
     def on_results(self, responses: Sequence[tuple[int, Result]]) -> None:
@@ -241,6 +245,9 @@ class SessionStream:
 
     async def _submit(self, entries: list[Entry], request_units: int, read_units: int, acknowledged_below: int) -> None:
         self._count_writes()
+        if self._backend.cannot_apply:
+            self._reject([entry.sequence for entry in entries], CannotApply(self._backend.cannot_apply))
+            return
         if not self._leader_monitor.is_leaderless:
             ticket = await self._service.enter_window(entries, self._context.account, request_units, read_units)
             if entries[-1].sequence in self._pending:
@@ -248,7 +255,7 @@ class SessionStream:
             else:
                 self._window.leave(ticket, is_applied=False)
         if self._leader_monitor.is_leaderless:
-            self._reject_no_leader([entry.sequence for entry in entries])
+            self._reject([entry.sequence for entry in entries], NoLeader())
             return
         if acknowledged_below:  # lets the state machine drop the results that the client has received
             entries[0].acknowledged_below = acknowledged_below

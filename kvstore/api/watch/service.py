@@ -12,7 +12,7 @@ from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError, NoLeader
+from kvstore.api.errors import ApiError, CannotApply, NoLeader
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.api.watch.hub import WatchHub
@@ -46,10 +46,13 @@ class WatchService(Service):
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
         self._is_idle = False  # there is no stream, so the hub need not follow the store
         backend.add_apply_listener(self._on_applied)
+        backend.cannot_apply_listeners.add(self._end_streams)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
         await self._check_leader_and_cluster_id(context)  # again: a lock starts its watches long after it arrives
+        if self._backend.cannot_apply:
+            raise CannotApply(self._backend.cannot_apply)
         if self._progress_timer is None:
             self._schedule_progress()
         if self._account.is_exempt and not context.account.is_exempt:
@@ -110,6 +113,11 @@ class WatchService(Service):
                     call.context.audit_denial(PermissionDenied.message)
             except AccessDenied as error:
                 call.fail(error)
+
+    def _end_streams(self) -> None:
+        """Make the clients resume elsewhere, and with them those that wait for a lock or observe an election."""
+        for call in self._calls:
+            call.fail(CannotApply(self._backend.cannot_apply))
 
     def _on_applied(self) -> None:
         if not self._is_idle:

@@ -48,6 +48,7 @@ from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, 
 UPLOAD_PROGRESS_BYTES: Final = 64 << 10
 """A connection's requests are advancing, rather than being held open, if this much arrives between two checks."""
 
+_ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")  # in a GOAWAY that ends no call (RFC 9113, section 6.8)
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
 _STREAM_ID_BYTES: Final = 100  # and of an entry in `Calls.closed_locally`
@@ -69,6 +70,7 @@ class ServerConnection:
         """Whether `receive` stopped early, and should be called again even without new bytes."""
         self.closed = False
         """Whether GOAWAY has been queued. The socket can be closed once the output is written."""
+        self._is_draining = False
         self._sender = Sender()
         self.take_output = self._sender.take_output
         self._header_reader = HeaderReader()
@@ -142,6 +144,12 @@ class ServerConnection:
             self.calls.cancel(stream_id)
         last = self.calls.last_stream_id.to_bytes(4, "big")
         self._sender.write_frame(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
+
+    def drain(self) -> None:
+        """Ask the client to start its further calls on a new connection. All calls on this one are still served."""
+        if not (self.closed or self._is_draining):
+            self._is_draining = True
+            self._sender.write_frame(frame(GOAWAY, 0, 0, _ANY_STREAM + ErrorCode.NO_ERROR.to_bytes(4, "big")))
 
     def partly_received(self) -> set[Hashable]:
         """Identify everything that the client has sent only in part, unless flow control may be blocking the rest.

@@ -143,7 +143,7 @@ class MemberProgress:
 
     `lag_slots` counts the decided slots that the member lacked by its last report. For an unreachable member, 0 means
     unknown: it may never have reported to this leader. `version` is the highest cluster version that it supports, or 0
-    if it is unreachable.
+    if it is unreachable. `impairment` is its worst.
     """
 
     acceptor_id: AcceptorId

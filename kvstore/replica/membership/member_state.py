@@ -11,14 +11,23 @@ from kvstore.paxos.core import Paxos
 
 
 class Impairment(enum.IntEnum):
-    """Why a node cannot do its job well. An impaired node still votes, but leads only if no healthy node can."""
+    """Why a node cannot do its job well. `kvstore.replica.health.VERDICTS` says what follows from each."""
 
     NONE = 0
     LOW_DISK_SPACE = 1
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
     NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
-    STALLED_DISK = 5  # it is waiting for a sync that began an election timeout ago or earlier
+    STALLED_LOG = 5  # it is waiting for a sync that began an election timeout ago or earlier
+    STALLED_STATE = 6  # the same for a checkpoint, during which it applies nothing
+    FULL_BACKLOG = 7  # so many slots have piled up during a stall that it accepts no more
+    COPYING_STATE = 8  # it pauses to move to a copy of its database
+    CORRUPT_STATE = 9
+    LEAVING = 10  # it is being removed from the cluster
+    STOPPING = 11
+
+    def __str__(self) -> str:
+        return self.name.lower().replace("_", " ")
 
 
 class MemberState(NamedTuple):
@@ -27,14 +36,14 @@ class MemberState(NamedTuple):
     Attributes:
         durable_epoch: The epoch of the configuration in effect in the member's state machine on disk.
         version: The highest cluster version that the member supports.
-        priority: Its leader priority, or 0 if it declines leadership.
+        priority: Its leader priority.
         lacks_healthy_quorum: Whether the impaired members are needed for a quorum. Only the leader's view counts.
         finalizes_upgrades: Whether it lets the leader raise the cluster version without a request.
     """
 
     durable_epoch: int = 0
     version: int = 0
-    impairment: Impairment = Impairment.NONE
+    impairments: tuple[Impairment, ...] = ()
     priority: int = 0
     lacks_healthy_quorum: bool = False
     finalizes_upgrades: bool = False
@@ -45,13 +54,13 @@ class MemberState(NamedTuple):
         """Parse a heartbeat's context. A malformed one gives the defaults, on which the leader takes no action."""
         try:
             wire = pb.MemberState.FromString(context)
-            impairment = Impairment(wire.impairment)
+            impairments = tuple(map(Impairment, wire.impairments))
         except (DecodeError, ValueError):
             return MemberState()
         return MemberState(
             wire.durable_epoch,
             wire.version,
-            impairment,
+            impairments,
             wire.priority,
             wire.lacks_healthy_quorum,
             wire.finalizes_upgrades,

@@ -229,6 +229,7 @@ class SimulatedNode(ClientRequests):
             self._notified_applied_end = self.store.applied_end
             for listener in self._apply_listeners:
                 self._loop.call_soon(listener)
+        self._follow_health()
         if responses:
             self._deliver_to_clients(responses)
         self._loop.run_ready()

@@ -15,6 +15,7 @@ from kvproto.paxos_pb2 import PeerMessage
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import NODE_ID_MAX, Noop, Slot
+from kvstore.replica.handover import CAUGHT_UP_LAG_SLOTS_MAX
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
     AddMember,
@@ -25,8 +26,8 @@ from kvstore.replica.membership.changes import (
     RemoveMember,
     UpdateMember,
 )
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import ChangeReply, ChangeRequest
-from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.results import Rejection
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
@@ -110,6 +111,39 @@ def test_change_that_relies_on_a_node_stopped_just_before_is_refused() -> None:
     assert cluster.change(RemoveMember(3)).refusal is None
 
 
+def impair(cluster: Cluster, node: int, impairment: Impairment) -> None:
+    """Keep a node's impairment, even one that it would find for itself to have ended."""
+    health = cluster[node].replica.health
+    health.set_impairment(impairment, "test")
+    health.set_impairment = lambda *_: None
+    cluster.run_for(0.3)
+
+
+@pytest.mark.parametrize("impairment", sorted(set(Impairment) - {Impairment.NONE, Impairment.SLOW_DISK}), ids=str)
+def test_change_that_relies_on_an_impaired_voter_is_refused(impairment: Impairment) -> None:
+    cluster = Cluster()
+    impair(cluster, 3, impairment)
+    refusal = cluster.change(RemoveMember(2)).refusal
+    assert refusal.reason is RefusalReason.NO_QUORUM
+    assert str(impairment) in refusal.message
+    assert cluster.change(RemoveMember(3)).refusal is None
+
+
+def test_cluster_that_is_short_of_space_everywhere_can_grow() -> None:
+    cluster = Cluster()
+    for node in (2, 3, 1):
+        impair(cluster, node, Impairment.LOW_DISK_SPACE)
+    cluster.add_node(4, is_learner=True)
+    assert cluster.change(PromoteMember(4)).refusal is None
+
+
+def test_stalled_learner_is_not_promoted() -> None:
+    cluster = Cluster()
+    cluster.add_node(4, is_learner=True)
+    impair(cluster, 4, Impairment.STALLED_STATE)
+    assert cluster.change(PromoteMember(4)).refusal.reason is RefusalReason.LEARNER_NOT_READY
+
+
 def test_second_change_in_flight_is_refused() -> None:
     cluster = Cluster()
     cluster.drop_if = is_padding
@@ -122,7 +156,7 @@ def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
     cluster.add_node(4, is_learner=True)
     cluster.power_off(3)
     cluster.drop_if = lambda _sender, to, message: to == 4 and isinstance(message, Accept | Decided)
-    for _ in range(PROMOTION_LAG_SLOTS_MAX + 1):
+    for _ in range(CAUGHT_UP_LAG_SLOTS_MAX + 1):
         cluster.put()
     assert cluster.change(PromoteMember(4)).refusal.reason is RefusalReason.LEARNER_NOT_READY
     progress = cluster.change(ListMembers(), via=2).progress

@@ -1,0 +1,43 @@
+"""The leader's NOSPACE alarm for full disks, which keeps the remaining space for deletes and compaction."""
+
+from collections.abc import Callable
+from math import inf
+
+from kvproto.command_pb2 import DiskAlarm, Entry
+
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.types import node_id_of
+from kvstore.replica.health import live_verdicts
+from kvstore.state.store import Store
+
+
+class DiskAlarmProposer:
+    """Uses `submit` to raise the alarm while no quorum of live voters has room, and to end it once one has."""
+
+    def __init__(self, paxos: Paxos, store: Store, *, submit: Callable[[Entry], None]) -> None:
+        self._paxos = paxos
+        self._store = store
+        self._submit = submit
+        self._submitted: list[int] = []
+        self._resubmit_at = -inf
+
+    def run(self, now: float) -> None:
+        """As leader, bring the alarm up to date."""
+        if (progress := self._paxos.progress()) is None:
+            return
+        configuration, verdicts = self._paxos.configurations()[0].configuration, live_verdicts(progress, now)
+        live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
+        out_of_disk = [voter for voter in live if voter in verdicts and not verdicts[voter].has_room]
+        # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
+        with_room = [voter for voter in live if voter not in out_of_disk]
+        if sum(voter in progress.reports for voter in with_room) >= configuration.quorum_size:
+            member_ids: list[int] = []
+        elif out_of_disk and len(with_room) < configuration.quorum_size:
+            member_ids = sorted(map(node_id_of, out_of_disk))
+        else:
+            return
+        if member_ids != self._store.alarms.members_out_of_disk and (
+            member_ids != self._submitted or now >= self._resubmit_at
+        ):
+            self._submitted, self._resubmit_at = member_ids, now + self._paxos.config.election_timeout_s
+            self._submit(Entry(disk_alarm=DiskAlarm(member_ids=member_ids)))

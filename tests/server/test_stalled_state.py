@@ -1,0 +1,142 @@
+"""What the clients of a whole server see while a checkpoint keeps it from applying."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+
+import pytest
+from kvclient import AsyncClient, Unavailable
+from kvclient.errors import FailedPrecondition
+
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import WAIT_S, until
+
+# Nothing listens there, so clients cannot follow the leader, and stay on the node that they chose.
+pytestmark = pytest.mark.kv_cluster(advertise_client="http://127.0.0.1:1")
+
+MOVED_WITHIN_S = 4.0
+
+
+@asynccontextmanager
+async def stalled_state(cluster: VirtualCluster, node_id: int) -> AsyncIterator[None]:
+    """Start a checkpoint that ends only after the block."""
+    node, held = cluster.node(node_id), []
+    thread = node._state_thread
+    await until(lambda: not node.store.is_checkpointing)
+    thread.submit = lambda *arguments: held.append(arguments)
+    node.post(lambda _now: node.replica.request_checkpoint())
+    await until(lambda: held)
+    try:
+        yield
+    finally:
+        del thread.submit
+        thread.submit(*held[0])
+
+
+def pick(cluster: VirtualCluster, role: str) -> tuple[int, list[int]]:
+    node_id = cluster.leader if role == "leader" else cluster.followers[0]
+    return node_id, [other for other in cluster.node_ids if other != node_id]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_watches_and_waiters_move_to_another_node(virtual_cluster: VirtualCluster, role: str) -> None:
+    cluster = virtual_cluster
+    stalled, others = pick(cluster, role)
+    client, other = cluster.client(stalled, *others), cluster.client(*others)
+
+    async def take_lock() -> None:
+        async with client.lock("lock"):
+            pass
+
+    async def get_elected() -> None:
+        async with client.election("election").campaign("second"):
+            pass
+
+    async with client.watch("key") as watch:
+        async with other.lock("lock"), other.election("election").campaign("first"):
+            waits = asyncio.gather(take_lock(), get_elected())
+            await asyncio.sleep(1.0)
+            await (stall := stalled_state(cluster, stalled)).__aenter__()
+            deadline = asyncio.get_running_loop().time() + MOVED_WITHIN_S
+        try:
+            async with asyncio.timeout_at(deadline):
+                await other.put("key", "value")
+                assert (await anext(watch)).value == b"value"
+                await waits
+        finally:
+            await stall.__aexit__(None, None, None)
+
+
+@pytest.mark.parametrize("pipelined", [True, False])
+async def test_node_refuses_exactly_the_calls_that_would_wait(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
+    cluster = virtual_cluster
+    stalled, others = pick(cluster, "follower")
+    client = cluster.client(stalled, pipelined=pipelined, timeout=2.0)
+    async with client.lease(3) as lease:
+        await client.put("key", "before", lease=lease.lease_id)
+        async with stalled_state(cluster, stalled):
+            await cluster.client(*others).put("other", "during")
+            await asyncio.sleep(MOVED_WITHIN_S)
+            write = asyncio.create_task(client.put("key", "refused"))
+            assert (await client.get("key", serializable=True)).value == b"before"
+            for call in (lambda: write, lambda: client.get("key"), client.watch("key").__aenter__):
+                with pytest.raises(Unavailable, match="stepped aside: the disk has stalled"):
+                    await call()
+            newcomer = cluster.client(stalled, *others, pipelined=pipelined, timeout=1.0)
+            assert (await newcomer.get("key")).value == b"before"
+        await until(lambda: not cluster.node(stalled).health.impairments)
+        assert (await client.get("other")).value == b"during"
+        assert (await client.get("key")).value == b"before"
+
+
+async def test_session_leaves_the_node_before_its_own_timeout(virtual_cluster: VirtualCluster) -> None:
+    """With one endpoint, as behind a load balancer, a client is very patient. It must also connect anew."""
+    cluster = virtual_cluster
+    stalled, others = pick(cluster, "follower")
+    targets = iter([stalled])
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+
+    async def balance(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        node_reader, node_writer = await asyncio.open_connection(*cluster.endpoint(next(targets, others[0])).split(":"))
+        await asyncio.gather(relay(reader, node_writer), relay(node_reader, writer))
+
+    async with await asyncio.start_server(balance, "127.0.0.1") as balancer:
+        endpoint = f"127.0.0.1:{balancer.sockets[0].getsockname()[1]}"
+        async with AsyncClient(endpoint, timeout=WAIT_S) as client, client.watch("key") as watch:
+            await client.put("other", "before")
+            async with stalled_state(cluster, stalled), asyncio.timeout(MOVED_WITHIN_S):
+                await client.put("key", "value")
+                assert (await anext(watch)).value == b"value"
+
+
+async def test_long_checkpoint_fails_no_call(virtual_cluster: VirtualCluster) -> None:
+    cluster = virtual_cluster
+    stalled, _ = pick(cluster, "follower")
+    refusals: list[None] = []
+    cluster.node(stalled).cannot_apply_listeners.add(lambda: refusals.append(None))
+    async with stalled_state(cluster, stalled):
+        await asyncio.sleep(1.8 * cluster.election_timeout_s)
+    assert not refusals
+
+
+async def test_write_in_progress_is_answered_after_the_stall(virtual_cluster: VirtualCluster) -> None:
+    cluster = virtual_cluster
+    stalled, _ = pick(cluster, "follower")
+    async with stalled_state(cluster, stalled):
+        write = asyncio.create_task(cluster.client(stalled, pipelined=False).put("key", "value"))
+        await asyncio.sleep(MOVED_WITHIN_S)
+    assert (await write).revision
+
+
+async def test_leadership_is_not_moved_to_a_stalled_node(virtual_cluster: VirtualCluster) -> None:
+    cluster = virtual_cluster
+    leader, (stalled, _) = cluster.leader, cluster.followers
+    async with stalled_state(cluster, stalled):
+        await asyncio.sleep(MOVED_WITHIN_S)
+        with pytest.raises(FailedPrecondition, match="bad leader transferee"):
+            await cluster.client(leader).maintenance.move_leader(stalled)
+    assert cluster.leader == leader

@@ -53,6 +53,7 @@ async def _run(seed: int, directory: Path, *, is_verbose: bool) -> Outcome:
                 while isinstance(first, ExceptionGroup):
                     first = first.exceptions[0]
                 check, details = first.check, str(first)
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # for the tasks that dead processes have left
     lines = history.format_lines(is_complete=is_verbose)
     return Outcome(seed, check, f"{lines}\n{details}" if check else lines)
 
@@ -138,7 +139,7 @@ async def _injecting(world: World, faults: _Faults) -> AsyncIterator[list[asynci
     async with asyncio.TaskGroup() as tasks:
         injections = []
         for node_id, fault in faults:
-            await asyncio.sleep(rng.uniform(0, 1))
+            await asyncio.sleep(rng.choice((0.1, 1, 4)) * rng.random())
             injections.append(tasks.create_task(fault.inject(Target(world, node_id, world.fork_rng()))))
             world.progress.on_fault()
         yield [task for task, (_, fault) in zip(injections, faults, strict=True) if fault.restarts]
@@ -155,13 +156,15 @@ async def _crash_all(world: World, restarters: list[asyncio.Task[None]]) -> None
     if is_stalled := rng.random() < 0.5:
         world.history.add(f"{lagging}: syncs of {LOG} stall")
     with lagging.disk.stalled(LOG) if is_stalled else nullcontext():
-        await asyncio.sleep(rng.uniform(0, 1))
-        with suppress(KvError):
-            await workload.write(workload.direct_client(lagging.node_id))
+        with suppress(KvError):  # so that the crash finds writes in every stage
+            for _ in range(1 + int(10 * rng.random())):
+                await asyncio.sleep(0.06)
+                await workload.write(workload.direct_client(lagging.node_id))
         await asyncio.gather(*(workload.read_serializably(node_id, timeout_s=0.02) for node_id in world.members))
-        text, stop = rng.choice((("are killed", cluster.kill), ("lose power", cluster.cut_power)))
-        world.history.add(f"all nodes {text}")
-        await stop(*cluster.node_ids)
+        others = [node_id for node_id in cluster.node_ids if node_id != lagging.node_id]
+        unpowered = rng.choice(([], list(cluster.node_ids), others, [lagging.node_id]))
+        world.history.add(f"all nodes crash; these lose power: {unpowered}")
+        await asyncio.gather(cluster.cut_power(*unpowered), cluster.kill(*cluster.node_ids))
 
 
 async def _recover(world: World, *, one_by_one: bool) -> None:

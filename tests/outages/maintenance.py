@@ -18,25 +18,31 @@ _POLL_S: Final = 0.1
 
 
 class Operator:
-    """Does one task after another.
+    """Does one task after another, while the nodes `sick` have faults."""
 
-    Args:
-        sick: The nodes that have a fault.
-        may_rely_on_refusals: The cluster can tell that they are sick, so the operator may ask for any change.
-    """
-
-    def __init__(self, world: World, rng: Random, sick: list[int], *, may_rely_on_refusals: bool) -> None:
+    def __init__(self, world: World, rng: Random, sick: list[int]) -> None:
         self._world, self._cluster, self._rng, self._sick = world, world.cluster, rng, sick
-        self._may_rely_on_refusals = may_rely_on_refusals
+        self._may_rely_on_refusals = False
         self._healthy = [node_id for node_id in world.members if node_id not in sick]
         self._anywhere = self._cluster.client(*rng.sample(world.members, len(world.members)), timeout=CALL_TIMEOUT_S)
         # A paused node could carry out a change long after it was asked to, when other nodes are sick.
         self._client = self._cluster.client(*rng.sample(self._healthy, len(self._healthy)), timeout=CALL_TIMEOUT_S)
 
-    async def work(self) -> None:
+    async def work_before_fault(self) -> None:
+        """Do something that leaves the cluster able to survive the fault that is about to begin."""
+        await self._rng.choice((self.join, self.join, self.back_up, self.move_leader))()
+
+    async def change_members(self) -> None:
+        """Ask for any change, because the faults are about to end."""
+        self._may_rely_on_refusals = True
+        await self._rng.choice((self.join, self.remove, self.remove))()
+
+    async def work(self, *, may_rely_on_refusals: bool) -> None:
+        """Do a few tasks. If the cluster can tell who is sick, ask even for changes that it has to refuse."""
+        self._may_rely_on_refusals = may_rely_on_refusals
         tasks = (self.back_up, self.compact, self.defragment, self.compare_hashes, self.move_leader, self.write_burst)
         changes = (self.join, self.remove, self.remove, self.promote)
-        for task in self._rng.sample(tasks + changes, self._rng.randint(0, 4)):
+        for task in self._rng.sample(tasks + changes, self._rng.randint(1, 4)):
             await asyncio.sleep(self._rng.uniform(0, 1))
             await task()
 

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import traceback
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -63,7 +63,7 @@ async def _search(world: World) -> None:
         background = [tasks.create_task(loop) for loop in (_keep_checking(world), *world.workload.loops())]
         try:
             if world.settings.has_learner:
-                await Operator(world, world.fork_rng(), [], may_rely_on_refusals=True).join(is_learner=True)
+                await Operator(world, world.fork_rng(), []).join(is_learner=True)
             await asyncio.sleep(world.rng.uniform(0.5, 2))
             for _ in range(_ROUNDS):
                 await (_sicken_any(world) if world.rng.random() < 0.15 else _sicken_minority(world))
@@ -93,17 +93,24 @@ async def _sicken_minority(world: World) -> None:
     sick = sorted({node_id for node_id, _ in faults})
     is_steady = all(any(fault.is_steady for each, fault in faults if each == node_id) for node_id in sick)
     world.progress.sick_nodes = len(sick)
-    async with _injecting(world, nuisances + faults) as restarters:
-        holding = asyncio.create_task(asyncio.sleep(rng.choice((2, 4, 6, 12))))
+    operator = Operator(world, world.fork_rng(), sick)
+    async with asyncio.TaskGroup() as tasks:
+        injector = _Injector(world, tasks)
+        await injector.inject([*nuisances, *faults][:-1])
+        await asyncio.sleep(injector.pick_pause_s())
+        early = tasks.create_task(operator.work_before_fault() if rng.random() < 0.3 else asyncio.sleep(0))
+        await asyncio.sleep(_pick_moment_s(rng))
+        await injector.inject([*nuisances, *faults][-1:])
+        holding = tasks.create_task(asyncio.sleep(rng.choice((2, 4, 6, 12))))
         if is_steady := is_steady and rng.random() < 0.7:
             await asyncio.sleep(_NOTICE_S)
-        await Operator(world, world.fork_rng(), sick, may_rely_on_refusals=is_steady).work()
+        await early
+        await operator.work(may_rely_on_refusals=is_steady)
         await holding
         await world.progress.wait_for_all()
         world.progress.suspend()
-        if crashes := rng.random() < 0.4:
-            await _crash_all(world, restarters)
-    await _recover(world, one_by_one=crashes)
+        await injector.end(operator)
+    await _recover(world)
 
 
 async def _sicken_any(world: World) -> None:
@@ -111,11 +118,17 @@ async def _sicken_any(world: World) -> None:
     rng, members = world.fork_rng(), world.members
     world.progress.suspend()
     sick = rng.sample(members, rng.randint(len(members) // 2 + 1, len(members)))
-    async with _injecting(world, [(node_id, *_pick(rng, SICKNESSES, 1)) for node_id in sick]) as restarters:
+    async with asyncio.TaskGroup() as tasks:
+        injector = _Injector(world, tasks)
+        await injector.inject([(node_id, *_pick(rng, SICKNESSES, 1)) for node_id in sick])
         await asyncio.sleep(rng.uniform(1, 8))
-        if crashes := rng.random() < 0.4:
-            await _crash_all(world, restarters)
-    await _recover(world, one_by_one=crashes)
+        await injector.end(None)
+    await _recover(world)
+
+
+def _pick_moment_s(rng: Random) -> float:
+    """Return how long to let maintenance run before interrupting it. Most of it takes a fraction of a second."""
+    return rng.choice((0.02, 0.1, 0.5)) * rng.random()
 
 
 def _pick_faults(rng: Random, voters: list[int], learners: list[int]) -> tuple[_Faults, _Faults]:
@@ -132,59 +145,73 @@ def _pick(rng: Random, faults: tuple[Fault, ...], count: int) -> list[Fault]:
     return picked[:1] if all(fault.restarts for fault in picked) else picked
 
 
-@asynccontextmanager
-async def _injecting(world: World, faults: _Faults) -> AsyncIterator[list[asyncio.Task[None]]]:
-    """Turn faults on, one after another, and keep them on during the block. Yield those that start nodes."""
-    rng = world.fork_rng()
-    async with asyncio.TaskGroup() as tasks:
-        injections = []
-        for node_id, fault in faults:
-            await asyncio.sleep(rng.choice((0.1, 1, 4)) * rng.random())
-            injections.append(tasks.create_task(fault.inject(Target(world, node_id, world.fork_rng()))))
-            world.progress.on_fault()
-        yield [task for task, (_, fault) in zip(injections, faults, strict=True) if fault.restarts]
-        for injection in injections:
+class _Injector:
+    """The faults of one round."""
+
+    def __init__(self, world: World, tasks: asyncio.TaskGroup) -> None:
+        self._world, self._tasks, self._rng = world, tasks, world.fork_rng()
+        self._injections: list[tuple[Fault, asyncio.Task[None]]] = []
+
+    def pick_pause_s(self) -> float:
+        return self._rng.choice((0.1, 1, 4)) * self._rng.random() if self._injections else 0
+
+    async def inject(self, faults: _Faults) -> None:
+        """Turn faults on, one after another."""
+        for index, (node_id, fault) in enumerate(faults):
+            await asyncio.sleep(self.pick_pause_s() if index else 0)
+            target = Target(self._world, node_id, self._world.fork_rng())
+            self._injections.append((fault, self._tasks.create_task(fault.inject(target))))
+            self._world.progress.on_fault()
+
+    async def end(self, operator: Operator | None) -> None:
+        """Turn the faults off. Often all nodes crash first, perhaps during a membership change by `operator`."""
+        if self._rng.random() < 0.5:
+            for fault, injection in self._injections:
+                if fault.restarts:
+                    injection.cancel()
+            await self._crash_all(operator)
+        for _, injection in self._injections:
             injection.cancel()
-    world.history.add("the faults end")
+        self._world.history.add("the faults end")
+
+    async def _crash_all(self, operator: Operator | None) -> None:
+        world, rng, cluster, workload = self._world, self._rng, self._world.cluster, self._world.workload
+        lagging = cluster.machine(rng.choice(world.members))
+        if is_stalled := rng.random() < 0.5:
+            world.history.add(f"{lagging}: syncs of {LOG} stall")
+        with lagging.disk.stalled(LOG) if is_stalled else nullcontext():
+            with suppress(KvError, TimeoutError):  # so that the crash finds writes in every stage
+                async with asyncio.timeout(rng.uniform(0.1, 0.8)):
+                    while True:
+                        await workload.write(workload.direct_client(lagging.node_id))
+                        await asyncio.sleep(0.05)
+            if operator is not None and rng.random() < 0.6:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(operator.change_members(), _pick_moment_s(rng))
+            await asyncio.gather(*(workload.read_serializably(node_id, timeout_s=0.02) for node_id in world.members))
+            others = [node_id for node_id in cluster.node_ids if node_id != lagging.node_id]
+            unpowered = rng.choice(([], list(cluster.node_ids), others, [lagging.node_id]))
+            world.history.add(f"all nodes crash; these lose power: {unpowered}")
+            await asyncio.gather(cluster.cut_power(*unpowered), cluster.kill(*cluster.node_ids))
 
 
-async def _crash_all(world: World, restarters: list[asyncio.Task[None]]) -> None:
-    rng, cluster, workload = world.fork_rng(), world.cluster, world.workload
-    for task in restarters:
-        task.cancel()
-    lagging = cluster.machine(rng.choice(world.members))
-    if is_stalled := rng.random() < 0.5:
-        world.history.add(f"{lagging}: syncs of {LOG} stall")
-    with lagging.disk.stalled(LOG) if is_stalled else nullcontext():
-        with suppress(KvError):  # so that the crash finds writes in every stage
-            for _ in range(1 + int(10 * rng.random())):
-                await asyncio.sleep(0.06)
-                await workload.write(workload.direct_client(lagging.node_id))
-        await asyncio.gather(*(workload.read_serializably(node_id, timeout_s=0.02) for node_id in world.members))
-        others = [node_id for node_id in cluster.node_ids if node_id != lagging.node_id]
-        unpowered = rng.choice(([], list(cluster.node_ids), others, [lagging.node_id]))
-        world.history.add(f"all nodes crash; these lose power: {unpowered}")
-        await asyncio.gather(cluster.cut_power(*unpowered), cluster.kill(*cluster.node_ids))
-
-
-async def _recover(world: World, *, one_by_one: bool) -> None:
-    """Start the members that are down, and require that each serves, with every acknowledged write."""
+async def _recover(world: World) -> None:
+    """Start the nodes that are down, one by one, and require that each serves, with every acknowledged write."""
     rng, cluster = world.fork_rng(), world.cluster
-    await cluster.kill(*(node_id for node_id in cluster.node_ids if node_id not in world.members))
     await cluster.wait_for_stops()
-    for node_id in rng.sample(world.members, len(world.members)):
-        if not cluster.is_alive(node_id):
+    for node_id in rng.sample(cluster.node_ids, len(cluster.node_ids)):
+        if not cluster.is_alive(node_id) and node_id not in world.removed:
             world.history.add(f"node {node_id} starts")
             cluster.start(node_id)
-            if one_by_one:
-                await world.workload.read_serializably(node_id, timeout_s=rng.choice((0.1, 0.5, 1.5)))
+            await world.workload.read_serializably(node_id, timeout_s=rng.choice((0.1, 0.3, 1.5)))
     deadline = world.now() + RECOVERY_S
-    for node_id in world.members:
-        while node_id in world.members and (problem := await _find_problem(world, node_id)) is not None:
+    for node_id in cluster.node_ids:
+        while node_id not in world.removed and (problem := await _find_problem(world, node_id)) is not None:
             if world.now() > deadline:
                 raise Violation("recovery", f"node {node_id} does not serve after {RECOVERY_S:g} s: {problem}")
             await asyncio.sleep(2 * _POLL_S)
     world.history.add("all nodes serve")
+    await cluster.kill(*world.removed)
     world.progress.resume()
     await world.progress.wait_for_all()
 

@@ -112,6 +112,10 @@ class World:
         return sorted(node_id_of(each) for each in self.configuration.members if each not in self.configuration.leaving)
 
     @property
+    def removed(self) -> list[int]:
+        return sorted({*map(node_id_of, self.configuration.removed)} - {*map(node_id_of, self.configuration.members)})
+
+    @property
     def voters(self) -> list[int]:
         return sorted(map(node_id_of, self.configuration.voters))
 

@@ -203,7 +203,9 @@ class Startup:
             self._on_step(StartStep(reason or "this node is fetching a snapshot", is_blocked=reason is not None))
 
         def sources() -> list[AcceptorId]:
-            return sorted(transport.peers, key=lambda peer: transport.address_of(peer) not in answering)
+            # A transfer that is moving is never abandoned, so begin with the peer whose link seems best.
+            ranks = {address: rank for rank, address in enumerate(answering)}
+            return sorted(transport.peers, key=lambda peer: ranks.get(transport.address_of(peer), len(ranks)))
 
         transport.set_members(self._cluster.configuration)
         addresses = list(map(transport.address_of, transport.peers))
@@ -445,16 +447,23 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
 
 
 async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:
-    """Return the answers by address. Once one has arrived, the others have `STRAGGLER_WAIT_S`."""
-    tasks = {address: asyncio.create_task(ask(address)) for address in dict.fromkeys(addresses)}
+    """Return the answers by address, in order of arrival. After the first, the others have `STRAGGLER_WAIT_S`."""
+    answers: dict[str, T] = {}
+
+    async def collect(address: str) -> None:
+        if (answer := await ask(address)) is not None:
+            answers[address] = answer
+
+    tasks = [asyncio.create_task(collect(address)) for address in dict.fromkeys(addresses)]
     try:
-        for next_answer in asyncio.as_completed(tasks.values()):
-            if await next_answer is not None:
-                await asyncio.wait(tasks.values(), timeout=STRAGGLER_WAIT_S)
+        for next_task in asyncio.as_completed(tasks):
+            await next_task
+            if answers:
+                for task in (await asyncio.wait(tasks, timeout=STRAGGLER_WAIT_S))[0]:
+                    task.result()
                 break
-        answers = {address: task.result() for address, task in tasks.items() if task.done()}
     finally:
-        for task in tasks.values():
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks.values(), return_exceptions=True)
-    return {address: answer for address, answer in answers.items() if answer is not None}
+        await asyncio.gather(*tasks, return_exceptions=True)
+    return answers

@@ -24,6 +24,7 @@ from kvstore.replica.membership.member_state import Impairment, MemberState, pub
 # Durations in election timeouts.
 _SLOW_SYNC_TIMEOUTS: Final = 0.25
 _SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # of slow syncs in a row, after which the disk is slow
+_LAG_TIMEOUTS: Final = 2  # beyond two round trips to a quorum
 _SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts whose end the node cannot observe
 
 
@@ -68,6 +69,7 @@ VERDICTS: Final = {
     Impairment.STALLED_LOG:          Verdict(Fitness.STALLED,  False, True,  True,  Serves.EVERYTHING),
     Impairment.STALLED_STATE:        Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
     Impairment.FULL_BACKLOG:         Verdict(Fitness.STALLED,  False, True,  False, Serves.WITHOUT_APPLYING),
+    Impairment.LAGGING:              Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
     Impairment.NO_PROGRESS:          Verdict(Fitness.STALLED,  True,  True,  False, Serves.NOTHING),
     Impairment.NO_ROOM_FOR_SNAPSHOT: Verdict(Fitness.STALLED,  False, False, False, Serves.NOTHING),
     # A retiring node does not step aside, because it cannot wait to be spared. The server drains it at once.
@@ -122,6 +124,8 @@ class Health:
         self._suspected_until: dict[Impairment, float] = {}
         self._slow_syncs_s = 0.0
         self._leader_context = b""  # of the latest leader, which may be this node
+        self._announced_end, self._announced_at = 0, inf  # the leader's `decided_end` that this node is to reach next
+        self._is_lagging = False
         self._useful_at = -inf  # when this node last could apply, or was needed
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
@@ -145,6 +149,7 @@ class Health:
         if heartbeat.ballot != self._paxos.ballot:
             return
         self._leader_context = heartbeat.context
+        self._measure_lag(heartbeat.decided_end, now)
         # A former leader that got nothing decided stays impaired for as long as it cannot follow the new one either.
         until = self._suspected_until.get(Impairment.NO_PROGRESS)
         if until is not None and self._paxos.decided_end < heartbeat.decided_end:
@@ -171,6 +176,11 @@ class Health:
             self._suspect(Impairment.NO_PROGRESS, reason, now)
         for impairment in [each for each, until in self._suspected_until.items() if now >= until]:
             del self._suspected_until[impairment], self._reasons[impairment]
+        self.set_impairment(Impairment.LAGGING, None)
+        if paxos.is_leader:
+            self._measure_lag(paxos.decided_end, now)
+        elif self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:  # or else that is the cause
+            self.set_impairment(Impairment.LAGGING, "it has fallen behind the leader, and is catching up")
         impairments = tuple(sorted(self._reasons))
         publish(paxos, impairments=impairments)
         if progress is not None:
@@ -189,6 +199,18 @@ class Health:
         self.status = HealthStatus(
             impairments, "; ".join(map(self._reasons.__getitem__, impairments)), has_stepped_aside, serves
         )
+
+    def _measure_lag(self, announced_end: int, now: float) -> None:
+        """Time how long this node takes to reach one announcement after another."""
+        paxos = self._paxos
+        if paxos.decided_end >= announced_end:
+            self._is_lagging, self._announced_end, self._announced_at = False, 0, inf
+            return
+        is_late = now - self._announced_at > _LAG_TIMEOUTS * self._timeout_s + 2 * paxos.round_trip_timeout_s
+        if paxos.decided_end >= self._announced_end:
+            self._is_lagging, self._announced_end, self._announced_at = is_late, announced_end, now
+        elif is_late:
+            self._is_lagging = True
 
     def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
         self._reasons[impairment] = reason

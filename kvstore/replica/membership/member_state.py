@@ -25,6 +25,7 @@ class Impairment(enum.IntEnum):
     CORRUPT_STATE = 9
     LEAVING = 10  # it is being removed from the cluster
     STOPPING = 11
+    LAGGING = 12  # it takes too long to get the slots that the leader announces, as on a narrow link
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")

@@ -1,0 +1,51 @@
+"""Outages that the search has found, as scripts that do not depend on a seed."""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.outages.checks import JOIN_S
+from tests.virtual.faulty import FaultyCluster
+from tests.waiting import until
+
+_NARROW_BYTES_PER_S = 20_000
+
+
+@pytest.mark.parametrize("slow", [1, 2])
+async def test_joining_node_fetches_its_snapshot_from_a_near_peer(slow: int, tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        client = cluster.client()
+        await client.maintenance.move_leader(3)
+        for number in range(2 * int(JOIN_S)):
+            await client.put(f"key/{number}", bytes(_NARROW_BYTES_PER_S))
+        with cluster.network.slowed(cluster.links(slow), bytes_per_s=_NARROW_BYTES_PER_S):
+            async with asyncio.timeout(JOIN_S):
+                cluster.join(4)
+                await cluster.settled(4)
+
+
+async def test_follower_that_falls_behind_sends_its_watches_elsewhere_until_it_has_caught_up(tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        slow, writer = cluster.followers[0], cluster.client(cluster.leader)
+        watcher = cluster.client(slow, cluster.leader, pipelined=False)
+        async with watcher.watch("key") as watch:
+            with cluster.network.slowed(cluster.links(slow), bytes_per_s=_NARROW_BYTES_PER_S):
+                for _ in range(30):  # the link takes a second for each
+                    await writer.put("other", bytes(_NARROW_BYTES_PER_S))
+                await writer.put("key", "value")
+                assert await watch.next(timeout=8) is not None
+        await until(lambda: not cluster.node(slow).health.impairments)
+        assert await cluster.client(slow, pipelined=False).get("key") is not None
+
+
+async def test_distant_follower_that_keeps_up_stays_in_service(tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        distant, writer = cluster.followers[0], cluster.client(cluster.leader)
+        with cluster.network.slowed(cluster.links(distant), delay_s=0.2), suppress(TimeoutError):
+            async with asyncio.timeout(5):
+                while True:  # more than its window of Accepts, so that it always has slots to fetch
+                    await writer.put("key", bytes(20_000))
+                    await asyncio.sleep(0.1)
+                    assert not cluster.node(distant).health.impairments

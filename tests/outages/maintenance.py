@@ -112,6 +112,12 @@ class Operator:
             return cluster.machine(node_id).has_started and node_id in (world.members if is_learner else world.voters)
 
         await self._within(JOIN_S, "join", has_joined)
+        if not is_learner:
+            self._add_endpoint(node_id)
+
+    def _add_endpoint(self, node_id: int) -> None:
+        self._world.workload.add_endpoint(self._cluster.endpoint(node_id))
+        self._anywhere._context.endpoints.append(self._cluster.endpoint(node_id))
 
     async def remove(self) -> None:
         world = self._world
@@ -127,3 +133,4 @@ class Operator:
         if candidates := [each for each in learners if self._may_rely_on_refusals or each not in self._sick]:
             node_id = self._rng.choice(candidates)
             await self._try(f"promotes node {node_id}", self._client.cluster.promote_member(node_id))
+            self._add_endpoint(node_id)

@@ -36,8 +36,14 @@ class Workload:
         self._acknowledged_at: dict[int, float] = {}  # by revision
         self._revision = 0  # the highest that a write or a linearizable read has returned
         self._served: dict[int, int] = {}  # the highest revision of each node's serializable reads
+        self._clients: list[AsyncClient[bytes]] = []
         self._direct: dict[int, AsyncClient[bytes]] = {}
         self._numbers, self._lock_calls = itertools.count(), itertools.count()
+
+    def add_endpoint(self, endpoint: str) -> None:
+        """Tell the clients of a new voter, as an operator must before removing the last node that they know."""
+        for client in self._clients:
+            client._context.endpoints[:] = dict.fromkeys([*client.endpoints, endpoint])
 
     def loops(self) -> list[Coroutine[Any, Any, None]]:
         node_ids, loops, clients = self._cluster.node_ids, [], []
@@ -47,6 +53,7 @@ class Workload:
             name = f"client {i + 1} ({'session' if is_pipelined else 'unary'})"
             client = self._cluster.client(*order, timeout=CALL_TIMEOUT_S, pipelined=is_pipelined, refresh_members=4)
             clients.append((name, client))
+            self._clients.append(client)
             loops += [
                 self._repeat("writes", name, self.write, client, pause_s=0.7),
                 self._repeat("reads", name, self._read, client, pause_s=1.2),

@@ -160,6 +160,11 @@ class Membership:
         has_work = self._coordinator.run(self.configuration, now)
         self.has_work = has_work or bool(self._requests) or self._has_output
 
+    def pad_with_noops(self, now: float) -> None:
+        """Fill the slots that a change or a refusal waits for. Call this after `run`, and after the writes."""
+        self._coordinator.displace_earlier_proposals(now)
+        self._paxos.pad_with_noops(now)
+
     def take_results(self) -> list[MembershipResult]:
         """Return the results of local requests since the last call."""
         results, self._results = self._results, []
@@ -273,16 +278,18 @@ class Coordinator:
         """
         return self._paxos.status().decided_end < self._earlier_proposals_end
 
-    def _displace_earlier_proposals(self, now: float) -> None:
-        """Propose no-ops in the slots that earlier leaders may have proposed in."""
-        if not self._paxos.may_reconfigure:
-            return
-        decided_end = self._paxos.status().decided_end
-        # All slots that earlier leaders decided are decided here, and no leader proposes further ahead than this.
-        end = min(self._earlier_proposals_end, decided_end + self._paxos.config.reconfig_delay_slots)
-        self._earlier_proposals_end = end
-        for _ in range(min(self._paxos.proposal_capacity, int(end) - decided_end)):
-            self._paxos.propose(Noop(), now)
+    def _find_end_of_earlier_proposals(self) -> None:
+        if self._paxos.may_reconfigure:
+            # All slots that earlier leaders decided are decided here, and no leader proposes further ahead than this.
+            end = self._paxos.status().decided_end + self._paxos.config.reconfig_delay_slots
+            self._earlier_proposals_end = min(self._earlier_proposals_end, end)
+
+    def displace_earlier_proposals(self, now: float) -> None:
+        """Propose no-ops in the slots that earlier leaders may have proposed in, if a refusal waits for those."""
+        if self._earlier_proposals_end < inf and self._paxos.may_reconfigure:
+            slots = int(self._earlier_proposals_end) - self._paxos.status().decided_end
+            for _ in range(min(self._paxos.proposal_capacity, slots)):
+                self._paxos.propose(Noop(), now)
 
     def _is_settled(self, current: ClusterConfiguration, progress: ClusterProgress) -> bool:
         # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
@@ -336,7 +343,7 @@ class Coordinator:
             result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
             if isinstance(result, Refusal):
                 if request.message.is_inherited and self._may_earlier_proposal_be_chosen():
-                    self._displace_earlier_proposals(now)  # a refusal is final, so it waits for these slots
+                    self._find_end_of_earlier_proposals()  # a refusal is final, so it waits for these slots
                     return
                 self._refusals[change_id] = result
                 if len(self._refusals) > _REQUESTS_MAX:

@@ -401,14 +401,14 @@ class Replica:
     def _dispatch_requests(self, now: float) -> None:
         """Propose in order of priority: a membership change, client writes, then no-ops. A follower forwards instead.
 
-        The no-ops pad the log up to the slot at which a decided membership change takes effect.
+        The no-ops pad the log up to a slot that a membership change waits for.
         """
         if self._corruption is not None:
             self._router.flush_writes(now)
         elif self.membership.has_work:
             self.membership.run(now)
             self._router.dispatch(now)
-            self._paxos.pad_with_noops(now)
+            self.membership.pad_with_noops(now)
         else:
             self._router.dispatch(now)
 

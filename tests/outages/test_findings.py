@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.paxos.types import NodeId
+from kvstore.replica.membership.changes import RemoveMember
 from tests.outages.checks import JOIN_S
 from tests.virtual.faulty import FaultyCluster
 from tests.waiting import until
@@ -49,3 +51,16 @@ async def test_distant_follower_that_keeps_up_stays_in_service(tmp_path: Path) -
                     await writer.put("key", bytes(20_000))
                     await asyncio.sleep(0.1)
                     assert not cluster.node(distant).health.impairments
+
+
+async def test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherited_change(tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        old, (one, other) = cluster.leader, cluster.followers
+        with cluster.machine(one).disk.slow(0.2), cluster.machine(other).disk.slow(0.2):
+            await cluster.cut_power(old)
+            change = asyncio.create_task(cluster.node(one).change_members(RemoveMember(NodeId(9))))
+            leader = await cluster.settled(one, other)
+            await until(lambda: not cluster.node(leader).replica.status().proposal_capacity)
+            await cluster.client(leader, pipelined=False).put("key", "value")
+            assert not change.done()
+            assert (await change).refusal is not None

@@ -3,12 +3,15 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, Unavailable
 from kvclient.errors import FailedPrecondition
 
 from tests.virtual.cluster import VirtualCluster
+from tests.virtual.disk import STATE
+from tests.virtual.faulty import FaultyCluster
 from tests.waiting import WAIT_S, until
 
 # Nothing listens there, so clients cannot follow the leader, and stay on the node that they chose.
@@ -111,6 +114,31 @@ async def test_session_leaves_the_node_before_its_own_timeout(virtual_cluster: V
             async with stalled_state(cluster, stalled), asyncio.timeout(MOVED_WITHIN_S):
                 await client.put("key", "value")
                 assert (await anext(watch)).value == b"value"
+
+
+@pytest.mark.parametrize("priority", [1, 2])
+async def test_writes_resume_beside_a_slow_follower_after_each_stall(tmp_path: Path, priority: int) -> None:
+    cluster = FaultyCluster(tmp_path)
+    cluster.node_settings[1] = {"leader_priority": priority}
+    async with cluster:
+        await asyncio.sleep(5.0)  # for the priority to take effect
+        stalled, (slow, healthy) = cluster.leader, cluster.followers
+        client = cluster.client(healthy, pipelined=False)
+
+        async def write_for(seconds: float) -> None:
+            for _ in range(round(seconds / 0.2)):
+                async with asyncio.timeout(2.0):
+                    await client.put("key", "value")
+                await asyncio.sleep(0.2)
+
+        with cluster.machine(slow).disk.slow(0.4):
+            for _ in range(3):
+                await write_for(4.0)
+                if cluster.leader != stalled:
+                    await client.maintenance.move_leader(stalled)
+                with cluster.stalled(stalled, STATE):
+                    await write_for(3.0)
+                    assert cluster.leader == healthy
 
 
 async def test_long_checkpoint_fails_no_call(virtual_cluster: VirtualCluster) -> None:

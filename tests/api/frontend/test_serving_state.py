@@ -4,6 +4,7 @@ import asyncio
 
 import grpc
 import pytest
+from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.api.frontend import ServingState
 from tests.api.frontend.helpers import assert_serving, connect, exchange, http_request, rpc_error, serve, until_closed
@@ -54,3 +55,17 @@ async def test_readiness_probe_asks_for_a_retry_only_while_starting(is_starting)
         response = await exchange(server, b"GET /readyz HTTP/1.0\r\n\r\n")
         assert response.startswith(b"HTTP/1.1 503")
         assert (b"\r\nRetry-After: " in response) == is_starting
+
+
+async def test_client_of_a_node_that_cannot_apply_connects_anew():
+    """Only then can a load balancer choose another node."""
+    async with serve() as server:
+        await assert_serving(server)
+        server.replica.cannot_apply = "some reason"
+        code, message = await rpc_error(server.call("KV/Put", PutRequest(key=b"key")))
+        assert code is grpc.StatusCode.UNAVAILABLE
+        assert "some reason" in message
+        await until(lambda: server.frontend.connections == 0)
+
+        server.replica.cannot_apply = ""
+        await assert_serving(server)

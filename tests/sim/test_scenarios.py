@@ -128,11 +128,10 @@ def test_requests_and_failover_complete_at_high_latency() -> None:
     world.check_histories()
 
 
-def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
+def test_restarted_leader_passes_on_slots_that_it_had_not_logged() -> None:
     """A leader with a slow disk applies slots that only its peers have logged.
 
-    It crashes before they learn that the last slot is decided. After its restart, its state includes those slots, but
-    its log does not.
+    It crashes before they learn that the last slot is decided. After its restart, only it knows that.
     """
     world = start_world()
     old = wait_for_election(world)
@@ -150,7 +149,8 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.restart(old)
     world.run_for(world.config.recovery_timeout_s)  # long enough for the majority to recover
     world.heal()
-    assert world.machines[old].disk.files.first_slot == end  # its log now starts after the missing slots
+    assert world.machines[old].disk.files.first_slot == 0
+    assert world.machines[other].store.installed_snapshot_end == 0
     wait_until_caught_up(world)
     assert [read(world, node_id, b"k") for node_id in world.machine_ids] == [b"9"] * 3
 

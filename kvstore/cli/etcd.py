@@ -9,6 +9,7 @@ import itertools
 import logging
 import os
 import re
+import stat
 import sys
 from dataclasses import replace
 from functools import partial
@@ -20,13 +21,15 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
-from kvstore.acceptor_log.opening import is_log_unused, read_node_id
+from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
+from kvstore.acceptor_log.opening import is_log_unused, read_node_id, try_read_meta
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
 from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsCredentials
+from kvstore.paxos.types import node_id_of
 from kvstore.peers.transport.connector import Connector
 from kvstore.server.addresses import parse_client_urls
 from kvstore.server.config import (
@@ -51,6 +54,8 @@ logger = logging.getLogger(__name__)
 
 _CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
+_INNER_DIRECTORY: Final = "kvstore-member"
+_SHARED_MODE: Final = stat.S_ISVTX | stat.S_IWOTH
 _MAXIMUMS: Final = {"max_request_bytes": REQUEST_BYTES_LIMIT, "max_txn_ops": TXN_TOTAL_OPERATIONS_MAX}
 _LOG_LEVELS: Final = {
     "debug": "debug",
@@ -105,24 +110,21 @@ def build_config(
     if others:
         raise ConfigError(f"--initial-advertise-peer-urls has {1 + len(others)} URLs; only one is supported")
     members = _parse_members(f"{name}=http://{advertised}" if initial_cluster is None else initial_cluster)
-    if name not in members:
-        raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members) or 'nobody'}")
-    if initial_advertise_peer_urls and members[name].port != advertised.port:  # a host may have several names
-        raise ConfigError(
-            f"--initial-cluster has {members[name]} for {name}, --initial-advertise-peer-urls has {advertised}"
-        )
     client_tls = tls.client()
     peer_tls = _peer_tls(tls, listen_peer_urls, f"{initial_advertise_peer_urls},{initial_cluster}")
-    directory = Path(data_dir or f"{name}.etcd")
-    # etcd keeps its data under "member", and kvstore in "state.db".
-    if (directory / "member").is_dir() and not (directory / "state.db").exists():
-        raise ConfigError(
-            f"{directory} holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
-            "`kv-admin import-etcd`, and restore that into an empty directory"
-        )
-    is_new, position = initial_cluster_state == "new", list(members).index(name)
-    addresses = [address for other, address in members.items() if other != name]
+    directory = _choose_directory(Path(data_dir or f"{name}.etcd"))
+    is_new = initial_cluster_state == "new"
     node_id: int | None = None if is_new and is_log_unused(directory) else read_node_id(directory)
+    if name in members:
+        own = members[name]
+    elif node_id is not None:  # a member with data may get a new name, as in etcd
+        own = _stored_peer_address(directory) or advertised
+    else:
+        raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members) or 'nobody'}")
+    if initial_advertise_peer_urls and own.port != advertised.port:  # a host may have several names
+        source = "--initial-cluster" if name in members else directory
+        raise ConfigError(f"{source} has {own} for {name}, --initial-advertise-peer-urls has {advertised}")
+    addresses = [address for other, address in members.items() if other != name and (name in members or address != own)]
     if node_id is None and not is_new and not addresses:
         raise ConfigError(
             f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
@@ -134,10 +136,10 @@ def build_config(
         )
     if node_id is None:
         connector = Connector(None if peer_tls is None else TlsCredentials(peer_tls))
-        node_id = 1 + position if is_new else asyncio.run(find_own_node_id(connector, members[name], addresses))
+        node_id = 1 + list(members).index(name) if is_new else asyncio.run(find_own_node_id(connector, own, addresses))
     # Number the other members from 1, skipping this node's id. These ids matter only when a new cluster is formed.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
-    peers[node_id] = members[name]
+    peers[node_id] = own
     if listen_client_http_urls:
         listen_client_urls += f",{listen_client_http_urls}"
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
@@ -169,6 +171,34 @@ def build_config(
         plaintext_addresses=config.plaintext_addresses | plaintext_clients,
         cluster_token=initial_cluster_token,
     )
+
+
+def _choose_directory(given: Path) -> Path:
+    """Return where the node keeps its files, or raise `ConfigError` if `given` holds etcd's.
+
+    Any user could plant files in a sticky directory, such as the top of a tmpfs, so they go into a private one inside.
+    """
+    inner = given / _INNER_DIRECTORY
+    is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
+    has_data = any(os.path.lexists(given / name) for name in DATA_FILES)
+    if os.path.lexists(inner) and (is_shared or not has_data):
+        return inner
+    if os.path.isdir(given / "member") and not has_data:
+        raise ConfigError(
+            f"{given} holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
+            "`kv-admin import-etcd`, and restore that into an empty directory"
+        )
+    return inner if is_shared and not has_data else given  # data in a shared one is refused, not passed over
+
+
+def _stored_peer_address(directory: Path) -> Address | None:
+    """Return the address at which its cluster knows the member, if the log can tell."""
+    meta = try_read_meta(DataDirectory(directory).acceptor_db)
+    if meta is not None and meta.cluster_info is not None:
+        for member, address in meta.cluster_info.configuration.addresses.items():
+            if node_id_of(member) == meta.identity.node_id:
+                return Address.parse(address, flag="--data-dir")
+    return None
 
 
 def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | None:
@@ -223,7 +253,11 @@ _list_option = partial(click.option, cls=ListOption)
     help="etcd's YAML file. It replaces all other flags and variables.",
 )
 @click.option("--name", default="default", help="Name of this member.")
-@click.option("--data-dir", metavar="DIR", help="Data directory.  [default: NAME.etcd]")
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    help=f"Data directory. If its mode is 1777, the files go into {_INNER_DIRECTORY} inside it.  [default: NAME.etcd]",
+)
 @_list_option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
 @_list_option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
 @_list_option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")

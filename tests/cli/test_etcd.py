@@ -68,6 +68,17 @@ def test_unsupported_flag_is_rejected(config_or_exit_status, capfd, arguments, f
     assert all(fragment in line for fragment in fragments), line
 
 
+@pytest.mark.parametrize("planted", ["state.db", "kvstore-member"])
+def test_link_in_a_sticky_data_directory_is_not_followed(config_or_exit_status, tmp_path, planted):
+    shared, elsewhere = tmp_path / "shared", tmp_path / "elsewhere"
+    for directory in (shared, elsewhere):
+        directory.mkdir()
+        directory.chmod(0o1777)
+    (shared / planted).symlink_to(elsewhere)
+    assert config_or_exit_status(main, "--data-dir", "shared") in (1, 2)
+    assert not any(elsewhere.iterdir())
+
+
 def test_version_output_matches_etcd(config_or_exit_status, capsys):
     assert config_or_exit_status(main, "--version") == 0
     assert capsys.readouterr().out.splitlines()[0] == "etcd Version: 3.6.0"

@@ -21,6 +21,12 @@ pytestmark = pytest.mark.e2e
 
 UNKNOWN_ID = 99
 
+with_both_programs = pytest.mark.parametrize(
+    "program",
+    [ETCD_COMPATIBLE_COMMAND, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))],
+    ids=["kvstore", "etcd"],
+)
+
 
 def start_first_member(program: Sequence[str], node: Node) -> None:
     url = f"http://{node.peer_address}"
@@ -111,12 +117,46 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
         assert actual == expected
 
 
+@with_both_programs
+def test_data_directory_that_anyone_may_write_keeps_the_files_private(tmp_path: Path, program: Sequence[str]) -> None:
+    """The top of a tmpfs has that mode."""
+    with unstarted_nodes(tmp_path, count=1) as nodes:
+        (node,) = nodes.values()
+        node.directory.mkdir()
+        node.directory.chmod(0o1777)
+        start_first_member(program, node)
+        node.put_test_key("value")
+        assert [path.stat().st_mode & 0o777 for path in node.directory.iterdir()] == [0o700]
+        for mode in (0o1777, 0o755):
+            node.kill()
+            node.directory.chmod(mode)
+            start_first_member(program, node)
+            assert node.get_test_key() == "value"
+
+
+@with_both_programs
+def test_member_with_data_takes_a_new_name(tmp_path: Path, program: Sequence[str]) -> None:
+    with unstarted_nodes(tmp_path, count=2) as nodes:
+        one, two = nodes.values()
+        old = f"a=http://{one.peer_address},b=http://{two.peer_address}"
+
+        def start(node: Node, name: str, cluster: str, *, advertises: bool = True) -> None:
+            advertised = {"ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{node.peer_address}"} if advertises else {}
+            node.start_with_etcd_flags(program, ETCD_NAME=name, ETCD_INITIAL_CLUSTER=cluster, **advertised)
+
+        start(one, "a", old)
+        start(two, "b", old)
+        wait_started(one, "a", "b")
+        one.put_test_key("value")
+        addresses = one.peer_addresses()
+        for name, cluster, advertises in (("x", old, True), ("y", old, False), ("z", old.replace("a=", "z="), True)):
+            start(one, name, cluster, advertises=advertises)
+            wait_started(one, name, "b")
+            assert (one.get_test_key(), one.peer_addresses()) == ("value", addresses)
+
+
 @pytest.mark.needs("etcdctl")
-@pytest.mark.parametrize(
-    "program",
-    [ETCD_COMPATIBLE_COMMAND, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))],
-    ids=["kvstore", "etcd"],
-)
+@with_both_programs
 def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> None:
     """In kvstore, initial members get ids in name order. Adding member `a` must not change the id of member `b`."""
     with unstarted_nodes(tmp_path, count=2) as nodes:

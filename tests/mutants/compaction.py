@@ -20,7 +20,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "forgets the size of the history at a restart",
-        Edit(KeyIndexLoader.add, "count_history(key, old, header)", "pass"),
+        Edit(KeyIndexLoader.add, "ROW_OVERHEAD_BYTES + 2 * len(key) + from_bytes(old[_LENGTH])", "0"),
         test=f"{_SIM}::test_new_leaders_know_the_size_of_the_history",
     ),
     Mutant(

@@ -371,16 +371,22 @@ class KeyIndexLoader:
                 self._index.set(key, header)
             return
         shards, deleted_or_leased, add_key = self._index._shards, self._deleted_or_leased, self._keys.append  # noqa: SLF001
-        count_history = self._index._count_history  # noqa: SLF001
+        count_history, history = self._index._count_history, self._index.history_in_database  # noqa: SLF001
+        from_bytes = int.from_bytes
         for key, header in zip(keys, headers, strict=True):
             shard = shards[hash(key) % _SHARDS]
+            is_tombstone = header[_VERSION] == _ZERO
             if (old := shard.setdefault(key, header)) is header:  # this is the key's first row
                 add_key(key)
             else:
                 shard[key] = header
-                deleted_or_leased.pop(key, None)
-                count_history(key, old, header)
-            if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
+                if deleted_or_leased.pop(key, None) or is_tombstone:
+                    count_history(key, old, header)
+                else:  # the same without calls, which would add half to the time of a start
+                    history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + from_bytes(old[_LENGTH])
+                    if history.total_bytes >= history.next_mark_bytes:
+                        history.mark(from_bytes(header[_REVISION]))
+            if is_tombstone or header[_LEASE] != _ZERO:
                 deleted_or_leased[key] = header
         self._newest_header = headers[-1]
 

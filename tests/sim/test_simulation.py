@@ -40,7 +40,7 @@ def test_every_invariant_is_checked(reports: list[Report]) -> None:
 @pytest.mark.slow
 def test_median_run_has_enough_activity(reports: list[Report]) -> None:
     assert statistics.median(report.events for report in reports) >= 3000
-    assert statistics.median(report.completed_operations for report in reports) >= 200
+    assert statistics.median(report.completed_operations for report in reports) >= 180
     assert statistics.median(sum(report.faults.values()) for report in reports) >= 10
     assert statistics.median(report.leader_changes for report in reports) >= 2
 

@@ -124,6 +124,7 @@ class Evictable(Protocol):
 @dataclass(eq=False, slots=True)
 class _Connection:
     sock: socket.socket
+    peername: object
     host: str
     accepted_at: float
     grace_from: float
@@ -272,7 +273,7 @@ class Listener:
         sock.setblocking(False)
         platform.set_tcp_timeout(sock, self._tcp_timeout_s)
         now = asyncio.get_running_loop().time()
-        connection = _Connection(sock, host, accepted_at=now, grace_from=now)
+        connection = _Connection(sock, remote, host, accepted_at=now, grace_from=now)
         self._connections[connection] = None
         account = connection.account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
         self._by_account[account] = connection
@@ -329,7 +330,7 @@ class Listener:
             return self._make_protocol(lambda: self._release(connection))
 
         async def connect(protocol: asyncio.Protocol) -> ScheduledTransport:
-            transport = ScheduledTransport(connection.account, protocol)
+            transport = ScheduledTransport(connection.account, protocol, connection.peername)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: transport, connection.sock)
             return transport
 

@@ -33,12 +33,17 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     While input waits for its turn or for memory, the socket is not read, so TCP slows the sender down. The layers above
     find this object with `scheduled_transport`.
+
+    Args:
+        peername: The address that `accept` returned. The socket no longer knows it once the connection has been reset,
+            although its input can still be read.
     """
 
     _socket: asyncio.Transport
 
-    def __init__(self, account: Account, protocol: asyncio.Protocol) -> None:
+    def __init__(self, account: Account, protocol: asyncio.Protocol, peername: object) -> None:
         self.account = account
+        self._peername = peername
         self._protocol = protocol
         self._steps: deque[tuple[Callable[[], object], int]] = deque()  # with the bytes that each holds
         self._is_waiting = False  # for `_steps` to be run, and meanwhile not reading
@@ -229,6 +234,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return information about the socket."""
+        if name == "peername":
+            return self._peername
         return self if name == "scheduled_transport" else self._socket.get_extra_info(name, default)
 
     def get_protocol(self) -> asyncio.BaseProtocol:

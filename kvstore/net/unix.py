@@ -33,5 +33,7 @@ def close(listening: socket.socket) -> None:
 
 
 def host_and_port(address: object) -> tuple[str, int]:
-    """Return the first two parts of an IP socket's address, or ("local", 0) for a Unix socket's."""
-    return (address[0], address[1]) if isinstance(address, tuple) else ("local", 0)
+    """Return the first two parts of an IP socket's address, ("local", 0) for a Unix socket's, or ("unknown", 0)."""
+    if isinstance(address, tuple):
+        return address[0], address[1]
+    return "local" if isinstance(address, str | bytes) else "unknown", 0

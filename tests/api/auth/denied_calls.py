@@ -11,7 +11,7 @@ import json
 import socket
 import struct
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import hpack
@@ -152,6 +152,23 @@ class RawClient:
         batch = batch_of(case.request, resume.session, sequence := next(self._sequences))
         batch.first_new_sequence = sequence if sequence % 4 == 1 else 0  # every other one claims to be a retry
         return self._connection(self._grpc(user, SESSION_PATH, ClientBatch(open=resume), batch))
+
+    async def call_and_reset(self, user: str, case: Case | None) -> set[int]:
+        """Send a gRPC call, if any, in one piece with its reset. Return the ids of the streams that get a frame."""
+        data = inputs.HANDSHAKE if case is None else self._grpc(user, case.method.path, case.request)
+        data += frames.frame(frames.RST_STREAM, 0, 1, frames.ErrorCode.CANCEL.to_bytes(4))
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+        stream_ids = set()
+        with closing(writer):
+            for first in (data, b"", b""):  # further round trips give a task that was started its turns
+                writer.write(first + frames.frame(frames.PING, 0, 0, bytes(8)))
+                kind = None
+                while kind != frames.PING:
+                    head = await asyncio.wait_for(reader.readexactly(frames.FRAME_HEADER_BYTES), WAIT_S)
+                    await reader.readexactly(int.from_bytes(head[:3]))
+                    kind = head[3]
+                    stream_ids.add(int.from_bytes(head[5:]))
+        return stream_ids
 
     def _grpc(self, user: str, path: str, *requests: Any) -> bytes:
         body = b"".join(inputs.message(request.SerializeToString()) for request in requests)

@@ -5,6 +5,8 @@ read, and it is audited.
 """
 
 import asyncio
+import socket
+import struct
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Iterator
@@ -14,10 +16,13 @@ from pathlib import Path
 from types import FrameType
 
 import pytest
+import uvloop
 from kvproto.etcd.rpc_pb2 import CompactionRequest, LeaseGrantRequest
 
 import kvstore.state
+from benchmarks.isolation import inputs
 from kvstore.api.auth.audit import AuditLog
+from kvstore.api.frontend.admission import identify_caller
 from kvstore.callers import Account, Scheduler
 from tests.api.auth.denied_calls import DENIED_CASES, KEYS, REWRITE_ALL, STRANGERS, RawClient, is_denial, write_as_node
 from tests.api.auth.helpers import secured_node
@@ -182,6 +187,55 @@ async def test_denied_call_is_audited_although_its_client_hangs_up(monkeypatch):
                     await until(lambda: not node.blocked_calls)
                     node.regain_quorum()
                     assert events == ["denied"], (user, case.name)
+
+
+@pytest.mark.slow
+async def test_call_that_arrives_with_its_reset_is_not_checked_run_or_answered(monkeypatch):
+    events = []
+    monkeypatch.setattr(AuditLog, "record", lambda _log, event, *_, **__: events.append(event))
+    monkeypatch.setattr("kvstore.api.frontend.listener.Scheduler", partial(Scheduler, clock=float))  # no slice ends
+    async with secured_node() as node:
+        client = RawClient(node.port)
+        await client.set_up(node)
+        events.clear()
+
+        async def observe(user: str, case: Case | None) -> object:
+            with measuring_cost() as cost:
+                stream_ids = await client.call_and_reset(user, case)
+                await until(lambda: not node.frontend.scheduler.held_bytes)
+            del cost["memory"]
+            return stream_ids, cost
+
+        await until(lambda: not node.frontend.scheduler.held_bytes)
+        without_a_call = await observe("", None)
+        for case in DENIED_CASES:
+            if case.protocol == "grpc" and "large" not in case.name:
+                for user in ("nobody", "forger", "root"):
+                    assert (await observe(user, case), events) == (without_a_call, []), (user, case.name)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_call_on_a_connection_that_was_reset_in_the_backlog_is_audited_with_its_address(monkeypatch, new_loop):
+    audited = []
+    monkeypatch.setattr(AuditLog, "record", lambda *_, address, **__: audited.append(address))
+
+    async def run() -> None:
+        async with secured_node() as node:
+            # This blocks the event loop, so the node accepts the connection only after the reset.
+            with socket.create_connection(("127.0.0.1", node.port)) as sock:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                sock.sendall(inputs.post("/v3/kv/put", b'{"key":"eA=="}', [("Authorization", node.tokens["nobody"])]))
+                _, port = sock.getsockname()
+            await until(lambda: audited)
+            assert audited == [f"127.0.0.1:{port}"]
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(run())
+
+
+@pytest.mark.parametrize(("peername", "address"), [(None, "unknown:0"), ("", "local:0"), (("::1", 7, 0, 0), "::1:7")])
+def test_only_a_caller_on_a_unix_socket_is_local(peername, address):
+    assert identify_caller(asyncio.BaseTransport({"peername": peername})).address == address
 
 
 @pytest.mark.slow

@@ -105,7 +105,7 @@ class _Client:
         self.server = GrpcConnection(dispatcher, lambda: None)
         self._account = scheduler.open(scheduler.pool("client port"), "127.0.0.1")
         self._socket = _Socket()
-        self._transport = ScheduledTransport(self._account, self.server)
+        self._transport = ScheduledTransport(self._account, self.server, ("127.0.0.1", 1))
         self._transport.connection_made(self._socket)
         self._unsent = HTTP2_HANDSHAKE
         self._newest_stream_id = -1

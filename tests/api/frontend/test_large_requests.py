@@ -61,7 +61,7 @@ async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
     pair.exchange()
     loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
     protocol = Http2Socket(pair.server, lambda: None)
-    transport, _ = await loop.connect_accepted_socket(lambda: ScheduledTransport(UNMETERED, protocol), ours)
+    transport, _ = await loop.connect_accepted_socket(lambda: ScheduledTransport(UNMETERED, protocol, ""), ours)
     pair.server.calls.respond(call, response)
     protocol.flush()
     with theirs:

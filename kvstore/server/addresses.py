@@ -3,13 +3,14 @@
 import ipaddress
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from kvstore.net import is_wildcard, unix
+from kvstore.net.listener import bind_socket
 from kvstore.net.resolver import look_up
 from kvstore.net.tls import TlsConfig
 from kvstore.server.settings import ConfigError
@@ -72,11 +73,46 @@ def pairs_on_one_host(pairs: Iterable[tuple[Address, Address]]) -> list[tuple[Ad
     return [(one, other) for one, other in pairs if one.host == other.host or found[one.host] & found[other.host]]
 
 
-def resolve_promptly(addresses: Iterable[Address]) -> dict[str, set[str]]:
+def resolve_promptly(addresses: Iterable[Address], timeout_s: float = _LOOKUP_TIMEOUT_S) -> dict[str, set[str]]:
     """Return the IP addresses of each host. One whose lookup fails or hangs has none: it may be that of a lost peer."""
     lookups = {host: start_in_own_thread(_resolve, host) for host in {address.host for address in addresses}}
-    done, _ = futures.wait(lookups.values(), timeout=_LOOKUP_TIMEOUT_S)
+    done, _ = futures.wait(lookups.values(), timeout=timeout_s)
     return {host: lookup.result() if lookup in done else set() for host, lookup in lookups.items()}
+
+
+def find_shared_addresses(
+    name: Address, listeners: Collection[Address] = (), timeout_s: float = _LOOKUP_TIMEOUT_S
+) -> list[Address]:
+    """Return the sorted addresses of a name that may stand for several nodes, or else none. This resolves names.
+
+    Such a name has several addresses of one family, and `listeners` do not cover them all. IPv4 decides if it can,
+    because nodes bind and dial it first.
+    """
+    if name.host == "localhost":
+        return []
+    found = resolve_promptly([name, *listeners], timeout_s)
+    bound = {ips[0] for listener in listeners for ips in _by_family(found[listener.host]) if len(ips) == 1}
+    has_wildcard = any(is_wildcard(listener.host) for listener in listeners)
+    for ips in _by_family(found[name.host]):
+        if all(ip in bound or (has_wildcard and is_on_this_machine(ip)) for ip in ips):
+            break
+        if len(ips) > 1:
+            return [Address(ip, name.port) for ip in ips]
+    return []
+
+
+def _by_family(ip_addresses: set[str]) -> list[list[str]]:
+    """Return the sorted IPv4 addresses, if any, and then the IPv6 addresses, if any, in brackets."""
+    ips = list(map(ipaddress.ip_address, ip_addresses))
+    families = (sorted((ip for ip in ips if ip.version == version), key=int) for version in (4, 6))
+    return [[str(ip) if ip.version == 4 else f"[{ip}]" for ip in family] for family in families if family]
+
+
+def is_on_this_machine(ip_address: str) -> bool:
+    """Return whether this machine has the address. An IPv6 address may have brackets."""
+    with suppress(OSError), bind_socket(f"{ip_address}:0"):
+        return True
+    return False
 
 
 def are_loopback(ip_addresses: set[str]) -> bool:

@@ -6,14 +6,13 @@ Only a list of one node needs nobody's agreement. So it must be written with tha
 proposed in a remedy: if each operator of a cluster followed that, each node would found its own.
 """
 
-import ipaddress
 import itertools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
-from kvstore.server.addresses import DEFAULT_PEER, Address, pairs_on_one_host, resolve_promptly
+from kvstore.server.addresses import DEFAULT_PEER, Address, find_shared_addresses, is_on_this_machine, pairs_on_one_host
 from kvstore.server.settings import ConfigError, Remedy
 
 _STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # of nodes 1, 2 and so on, as in `kv-cluster`
@@ -73,9 +72,36 @@ def resolve_peers(text: str, *, node_id: NodeId | None, own: Address | None) -> 
         raise ConfigError(f"--peers lists nodes {', '.join(map(str, listed))}; select this node with --id")
     if not 0 < node_id <= NODE_ID_MAX:
         raise ConfigError(f"--id {node_id} is not from 1 to {NODE_ID_MAX}; number the nodes from 1")
-    if has_ids:
-        return listed if node_id in listed else _add_this_node(listed, node_id, own)
-    return _number_addresses(listed, node_id, own)
+    if has_ids and node_id in listed:
+        return listed
+    if len(listed) == 1:
+        _refuse_shared_name(next(iter(listed.values())), node_id, own)
+    return _add_this_node(listed, node_id, own) if has_ids else _number_addresses(listed, node_id, own)
+
+
+def remedy_for_shared_name(
+    shared: list[Address], node_id: NodeId, own: Address | None, *, etcd_scheme: str = ""
+) -> Remedy | None:
+    """Propose a node at each of a name's sorted addresses, so that all nodes arrive at the same list.
+
+    Args:
+        own: The address at which peers reach this node, if a flag gives it. There is no remedy unless `shared` has it.
+        etcd_scheme: The scheme of the peer URLs, if the remedy is for `kvstore-etcd`.
+    """
+    peers = {NodeId(number): address for number, address in enumerate(shared, 1)}
+    if own is None:  # behind NAT, no address is on this machine
+        ids = [number for number, address in peers.items() if is_on_this_machine(address.host)] or [node_id]
+    else:
+        aliases = pairs_on_one_host((address, own) for address in shared if address.port == own.port)
+        ids = [number for number, address in peers.items() if (address, own) in aliases]
+    if not (peers and ids):
+        return None
+    node_id = node_id if node_id in ids else ids[0]
+    condition = "If the cluster has one node at each of them"
+    if etcd_scheme:
+        members = ",".join(f"node{number}={etcd_scheme}://{address}" for number, address in peers.items())
+        return Remedy(condition, {"name": f"node{node_id}", "initial_cluster": members})
+    return Remedy(condition, {"id": node_id, "peers": format_peers(peers)})
 
 
 def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int:
@@ -106,8 +132,6 @@ def _split(text: str) -> list[str]:
 
 def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Address | None) -> dict[NodeId, Address]:
     """Decide whether a list without ids, which `listed` numbers from 1, has all nodes or only the others."""
-    if len(listed) == 1 and (remedy := _remedy_for_shared_name(listed[NodeId(1)], node_id, own)):
-        raise ConfigError(f"--peers has one name with several addresses, {listed[NodeId(1)]}, but no ids", remedy)
     if own is None:
         # Clusters have an odd size, so an even number of addresses is more likely the others. So is a single one.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
@@ -135,21 +159,10 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
     )
 
 
-def _remedy_for_shared_name(entry: Address, node_id: NodeId, own: Address | None) -> Remedy | None:
-    """Propose a node for each address of a name, numbered so that all nodes arrive at the same list."""
-    found = [ipaddress.ip_address(ip) for ip in resolve_promptly([entry])[entry.host]]
-    # A host such as localhost has an address of each version.
-    hosts = [str(ip) for ip in sorted(ip for ip in found if ip.version == 4)]
-    hosts = hosts or [f"[{ip}]" for ip in sorted(ip for ip in found if ip.version == 6)]
-    if len(hosts) < 2:
-        return None
-    peers = {NodeId(number): Address(host, entry.port) for number, host in enumerate(hosts, 1)}
-    if own is not None:
-        aliases = pairs_on_one_host((address, own) for address in peers.values() if address.port == own.port)
-        if not aliases:
-            return None
-        node_id = next(number for number, address in peers.items() if (address, own) in aliases)
-    return Remedy("If the cluster has one node at each of them", {"id": node_id, "peers": format_peers(peers)})
+def _refuse_shared_name(entry: Address, node_id: NodeId, own: Address | None) -> None:
+    """Raise `ConfigError` if the only entry, which is not marked as this node's, may stand for it and for others."""
+    if remedy := remedy_for_shared_name(find_shared_addresses(entry), node_id, own):
+        raise ConfigError(f"--peers has only one name, {entry}, which has several addresses", remedy)
 
 
 def _number_others(addresses: Iterable[Address], node_id: NodeId) -> dict[NodeId, Address]:

@@ -23,6 +23,7 @@ from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.net import is_wildcard
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import (
     DEFAULT_RECONFIG_DELAY_SLOTS,
@@ -46,8 +47,9 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
-from kvstore.server.addresses import are_loopback, resolve_promptly
+from kvstore.server.addresses import are_loopback, find_shared_addresses, resolve_promptly
 from kvstore.server.config import Address, ServerConfig
+from kvstore.server.peer_list import remedy_for_shared_name
 from kvstore.server.serving import StartStep
 from kvstore.server.settings import Remedy, StartError
 from kvstore.server.tls import NodeTls
@@ -62,6 +64,7 @@ T = TypeVar("T")
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 # A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
+_FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0  # by default, a resolver sends a query twice and waits 5 s for each
 _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0
 STRAGGLER_WAIT_S: Final = 1.0
@@ -108,6 +111,28 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
     )
 
 
+def check_may_found(config: ServerConfig) -> None:
+    """Raise `ClusterMismatch` if the only initial member has a name that may stand for several nodes.
+
+    Each of them would found its own cluster. This resolves names. One that does not resolve is accepted, as that of a
+    new pod may not until the pod is ready.
+    """
+    if len(config.peers) > 1:
+        return
+    entry, listeners = config.peers[config.node_id], config.peer_listeners
+    if not (shared := find_shared_addresses(entry, listeners, _FOUNDING_LOOKUP_TIMEOUT_S)):
+        return
+    given = (config.peer_addresses.get(config.node_id, entry), *listeners)
+    own = next((address for address in given if address.host != entry.host and not is_wildcard(address.host)), None)
+    remedy = remedy_for_shared_name(shared, config.node_id, own, etcd_scheme=config.peer_scheme if config.name else "")
+    raise ClusterMismatch(
+        f"{'--initial-cluster' if config.name else '--peers'} lists only {entry}, but this node does not listen on all "
+        f"of its addresses, {', '.join(address.host for address in shared)}, and a node at each would found its own "
+        "cluster. Replace it by the same list on all nodes, in which each node has an address of its own",
+        *([remedy] if remedy else []),
+    )
+
+
 class Startup:
     """The start-up steps that wait for other nodes. Each raises `ClusterMismatch` if it can never succeed.
 
@@ -150,6 +175,7 @@ class Startup:
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
         config = self._config
+        await run_in_own_thread(check_may_found, config)
         advice = await run_in_own_thread(describe_peer_listener, config)
         is_kv_server = not (config.name or config.embedded_socket)
 

@@ -15,9 +15,9 @@ import pytest
 
 from kvstore.cli import etcd, server
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
-from kvstore.server import addresses
+from kvstore.server import addresses, peer_list
 from kvstore.server.config import ServerConfig
-from kvstore.server.startup import refusal_to_start_empty
+from kvstore.server.startup import check_may_found, refusal_to_start_empty
 
 _REMEDIES_IN_A_ROW = 3
 _ENTRY_FORMS = {
@@ -56,17 +56,22 @@ def draw_command(rng: Random, module: object, own: Machine, machines: list[Machi
     """Return a machine's arguments, and whether they ask for a single node."""
     others = [machine for machine in machines if machine != own]
     choices = {"all": machines, "own first": [own, *others], "others": others, "one other": others[:1], "own": [own]}
-    who = rng.choice([*choices, "all", "shared name", "shared name", "nobody", "nobody", "empty"])
+    who = rng.choice(
+        [*choices, "all", "shared name", "shared name", "own id, shared name", "nobody", "nobody", "empty"]
+    )
     form, hosts = rng.choice(_ENTRY_FORMS[module]), rng.choice(("{ip}", "{ip}", "db{id}.test"))
     listed = [(each.id, hosts.format(ip=each.ip, id=each.id), each.port) for each in choices.get(who, [])]
     if who == "shared name":
         listed = [(1, "kv.test", machines[0].port)]
+    elif who == "own id, shared name":
+        listed = [(own.id, "kv.test", own.port)]
     entries = [form.format(id=number, host=host, address=f"{host}:{port}") for number, host, port in listed]
     flag = "--peers" if module is server else "--initial-cluster"
     repeated = [word for entry in entries for word in (flag, entry)]
     spellings = ([flag, ",".join(entries)], repeated, 2 * repeated, [flag, *entries], [flag, " ".join(entries)])
     arguments = [] if who == "nobody" else list(rng.choice(spellings[:1] * 3 + spellings) if entries else spellings[0])
-    lists_only_itself = "{id}" in form and [number for number, *_ in listed] == [own.id]
+    nodes = [(number, {*look_up(machines, host)}) for number, host, _ in listed]
+    lists_only_itself = "{id}" in form and nodes == [(own.id, {own.ip})]
     has_id, has_address = rng.random() < 0.8, rng.random() < 0.7
     if module is etcd:
         arguments += [f"--name=n{own.id}"] if has_id else []
@@ -86,7 +91,12 @@ def advised_commands(arguments: list[str], error: str, own: Machine) -> Iterator
     """Yield the commands in an error, and those that result from flags with values in its prose."""
     for command in re.findall(r"run: kv-server (.*)", error):
         yield shlex.split(command.replace("HOST:PORT", own.address))
-    for flags in re.findall(r"(?:--id \d+ )?--(?:peers|initial-cluster) \w+=[^ ]+:\d+", re.sub("run: .*", "", error)):
+    for flags in re.findall(r"pass (--name \S+ --initial-cluster \S+)", error):
+        members = ("--initial-cluster", "n", "http")  # how that flag and its values begin
+        yield [*(word for word in arguments if not word.startswith(members)), *flags.split()]
+    for flags in re.findall(
+        r"(?:--id \d+ )?--(?:peers|initial-cluster) \w+=[^ ]+:\d+", re.sub("run: .*|pass --name .*", "", error)
+    ):
         yield [*arguments, *flags.split()]
 
 
@@ -98,6 +108,7 @@ def follow(config_or_exit_status, capsys, monkeypatch) -> Callable[..., Iterator
     def start(config: ServerConfig) -> None:
         if config.needs_data:
             raise refusal_to_start_empty(config)
+        check_may_found(config)
         started.append(config)
 
     monkeypatch.setattr(server, "_run", start)
@@ -105,6 +116,8 @@ def follow(config_or_exit_status, capsys, monkeypatch) -> Callable[..., Iterator
     monkeypatch.setattr(etcd, "run_node", start)
 
     def run(module, arguments: list[str], own: Machine, depth: int = 0) -> Iterator[ServerConfig]:
+        for user in (addresses, peer_list):
+            monkeypatch.setattr(user, "is_on_this_machine", lambda ip: ip == own.ip)
         status, error = config_or_exit_status(module.main, *arguments), capsys.readouterr().err
         if status == 0:
             yield started.pop()
@@ -171,15 +184,34 @@ def test_at_most_one_cluster_forms(follow, monkeypatch, seeds: range) -> None:
 
 
 @pytest.mark.parametrize("places", [(1, 2, 3), (3, 1, 2), (10, 9, 2, 1, 3)])
-@pytest.mark.parametrize("peers", ["kv.test:2380", "http://kv.test:2380", "kv.test"])
-def test_name_of_all_nodes_is_refused_with_their_list(follow, monkeypatch, peers: str, places: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("host", ["{ip}", "0.0.0.0"])
+@pytest.mark.parametrize(
+    ("module", "command"),
+    [
+        *(
+            (server, f"--insecure --id={{id}} --listen-peer={{listener}} --peers {peers}")
+            for peers in ("kv.test:2380", "http://kv.test:2380", "kv.test", "{id}=kv.test:2380", "1=kv.test:2380")
+        ),
+        (server, "--insecure --id=1 --listen-peer={listener} --peers 1=kv.test:2380"),
+        (server, "--insecure --id={id} --peers {id}=kv.test:2380"),
+        (etcd, "--name=n{id} --listen-peer-urls=http://{listener} --initial-cluster n{id}=http://kv.test:2380"),
+    ],
+)
+def test_name_of_all_nodes_is_refused_with_their_list(follow, monkeypatch, *, module, command, host, places) -> None:
     machines = [Machine(number, f"127.0.0.{place}", 2380) for number, place in enumerate(places, 1)]
     configs = {}
     for own in machines:
         answer = Random(own.id).sample(machines, len(machines))  # a name server rotates the addresses
         monkeypatch.setattr(addresses, "look_up", lambda host, answer=answer: look_up(answer, host))
-        (configs[own],) = follow(server, [f"--id={own.id}", f"--listen-peer={own.address}", "--peers", peers], own)
+        arguments = command.format(id=own.id, listener=f"{host.format(ip=own.ip)}:{own.port}").split()
+        (configs[own],) = follow(module, arguments, own)
     assert bootstrap(configs, machines) == [set(machines)]
+
+
+def test_etcd_member_with_only_a_peer_listener_runs_alone_as_in_etcd(follow) -> None:
+    own = Machine(1, "127.0.0.2", 2380)
+    (config,) = follow(etcd, [f"--listen-peer-urls=http://{own.address}"], own)
+    assert bootstrap({own: config}, [own]) == [{own}]
 
 
 @pytest.mark.parametrize("data_dir", [(), ("--data-dir", "data")])

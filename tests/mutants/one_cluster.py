@@ -8,8 +8,12 @@ from tests.mutants.mutant import Edit, Mutant
 
 _EDITS: Final = {
     "takes a name of all nodes for a list of this one": (
-        Edit(peer_list._number_addresses, "if len(listed) == 1 and (", "if False and ("),
+        Edit(peer_list.resolve_peers, "if len(listed) == 1:", "if False:"),
+        Edit(startup.check_may_found, "len(config.peers) > 1", "True"),
         Edit(peer_list._number_addresses, "if not others:", "if False:"),
+    ),
+    "founds a cluster alone under a name of all nodes": (
+        Edit(startup.check_may_found, "len(config.peers) > 1", "True"),
     ),
     "takes its own address without an id for the whole cluster": (
         Edit(peer_list._number_addresses, "== own and len(listed) > 1", "== own"),

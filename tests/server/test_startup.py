@@ -2,8 +2,10 @@
 
 import asyncio
 import shutil
+import socket
+import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,9 +15,10 @@ import pytest
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.net.resolver import Resolver
-from kvstore.server import addresses
-from kvstore.server.config import ConfigError, ServerConfig
-from kvstore.server.startup import ClusterExists, ClusterMismatch
+from kvstore.server import addresses, startup
+from kvstore.server.config import ServerConfig
+from kvstore.server.settings import StartError
+from kvstore.server.startup import ClusterExists, ClusterMismatch, check_may_found
 from tests.server.helpers import node_config, running_server
 from tests.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
@@ -144,17 +147,64 @@ async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, 
     assert await start_and_count_members(advised) == 1
 
 
-async def test_remedies_for_a_name_of_all_nodes_form_one_cluster(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("prefix", ["", "1=", "{}="])
+async def test_remedies_for_a_name_of_all_nodes_form_one_cluster(tmp_path: Path, monkeypatch, prefix: str) -> None:
     hosts, port = ["127.0.0.3", "127.0.0.1", "127.0.0.2"], free_base_port(nodes=1) + 1
     monkeypatch.setattr(addresses, "look_up", lambda host: hosts if host == "kv.test" else [host])
     configs = []
     for node_id, host in enumerate(hosts, 1):
-        flags = {"id": node_id, "listen_peer": f"{host}:{port}", "peers": f"kv.test:{port}"}
-        with pytest.raises(ConfigError) as refusal:
-            ServerConfig.build(**flags)
+        flags = {"id": node_id, "listen_peer": f"{host}:{port}", "peers": f"{prefix.format(node_id)}kv.test:{port}"}
+        flags |= {"listen_client": f"{host}:{port - 1}", "data_dir": str(tmp_path / host)}
+        with pytest.raises(StartError) as refusal:
+            await start_and_count_members(ServerConfig.build(**flags))
         (remedy,) = refusal.value.remedies
-        configs.append(ServerConfig.build(**{**flags, **remedy.flags}, data_dir=str(tmp_path / host)))
+        configs.append(ServerConfig.build(**{**flags, **remedy.flags}))
     async with AsyncExitStack() as stack:
         nodes = await asyncio.gather(*(stack.enter_async_context(running_server(config)) for config in configs))
         await nodes[0][1].put("key", "value")
         assert all([await client.get("key") for _, client in nodes])
+
+
+@pytest.mark.parametrize(
+    ("found", "listener", "is_refused"),
+    [
+        ("", "0.0.0.0", False),
+        ("192.0.2.1", "0.0.0.0", False),
+        ("192.0.2.1 2001:db8::1", "0.0.0.0", False),
+        ("127.0.0.1 127.0.0.2", "0.0.0.0", False),
+        ("127.0.0.1 ::1", "kv.test", False),
+        ("127.0.0.1 2001:db8::1 2001:db8::2", "kv.test", False),
+        ("127.0.0.1 2001:db8::1 2001:db8::2", "[2001:db8::2]", True),
+        ("127.0.0.1 192.0.2.1 ::1", "0.0.0.0", True),
+        ("127.0.0.1 127.0.0.2", "kv.test", True),
+        ("192.0.2.1 192.0.2.2", "127.0.0.1", True),
+        ("::1 2001:db8::1", "[::]", True),
+    ],
+)
+def test_sole_member_needs_a_name_of_its_own(monkeypatch, found: str, listener: str, is_refused: bool) -> None:
+    def look_up(host: str) -> list[str]:
+        if not (ips := found.split() if host in ("kv.test", "localhost") else [host.strip("[]")]):
+            raise socket.gaierror(socket.EAI_NONAME, "unknown name")
+        return ips
+
+    monkeypatch.setattr(addresses, "look_up", look_up)
+    with pytest.raises(ClusterMismatch) if is_refused else nullcontext():
+        check_may_found(ServerConfig.build(id=1, peers="1=kv.test:2380", listen_peer=f"{listener}:2380"))
+    check_may_found(ServerConfig.build(id=1, peers="1=localhost:2380"))
+
+
+async def test_sole_member_outlasts_a_silent_name_server_and_restarts_under_a_shared_name(tmp_path, monkeypatch):
+    port, may_answer = free_base_port(nodes=1), threading.Event()
+
+    def look_up(host: str) -> list[str]:
+        assert threading.current_thread() is not threading.main_thread()
+        return ["127.0.0.1", "127.0.0.2"] if host == "kv.test" and may_answer.wait() else [host]
+
+    monkeypatch.setattr(addresses, "look_up", look_up)
+    listeners = {"listen_client": f"127.0.0.1:{port}", "listen_peer": f"127.0.0.1:{port + 1}"}
+    config = ServerConfig.build(id=1, peers=f"1=kv.test:{port + 1}", data_dir=str(tmp_path / "1"), **listeners)
+    with monkeypatch.context() as impatient:
+        impatient.setattr(startup, "_FOUNDING_LOOKUP_TIMEOUT_S", 0.01)
+        assert await start_and_count_members(config) == 1
+    may_answer.set()
+    assert await start_and_count_members(config) == 1

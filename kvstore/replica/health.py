@@ -124,7 +124,8 @@ class Health:
         self._suspected_until: dict[Impairment, float] = {}
         self._slow_syncs_s = 0.0
         self._leader_context = b""  # of the latest leader, which may be this node
-        self._announced_end, self._announced_at = 0, inf  # the leader's `decided_end` that this node is to reach next
+        self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
+        self._awaited_end, self._awaited_since = 0, inf  # an earlier one, which this node has yet to reach
         self._is_lagging = False
         self._useful_at = -inf  # when this node last could apply, or was needed
 
@@ -148,8 +149,7 @@ class Health:
         """Note a heartbeat that Paxos has handled."""
         if heartbeat.ballot != self._paxos.ballot:
             return
-        self._leader_context = heartbeat.context
-        self._measure_lag(heartbeat.decided_end, now)
+        self._leader_context, self._announced_end = heartbeat.context, heartbeat.decided_end
         # A former leader that got nothing decided stays impaired for as long as it cannot follow the new one either.
         until = self._suspected_until.get(Impairment.NO_PROGRESS)
         if until is not None and self._paxos.decided_end < heartbeat.decided_end:
@@ -177,9 +177,8 @@ class Health:
         for impairment in [each for each, until in self._suspected_until.items() if now >= until]:
             del self._suspected_until[impairment], self._reasons[impairment]
         self.set_impairment(Impairment.LAGGING, None)
-        if paxos.is_leader:
-            self._measure_lag(paxos.decided_end, now)
-        elif self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:  # or else that is the cause
+        self._measure_lag(now)
+        if self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:  # or else that is the cause
             self.set_impairment(Impairment.LAGGING, "it has fallen behind the leader, and is catching up")
         impairments = tuple(sorted(self._reasons))
         publish(paxos, impairments=impairments)
@@ -200,15 +199,15 @@ class Health:
             impairments, "; ".join(map(self._reasons.__getitem__, impairments)), has_stepped_aside, serves
         )
 
-    def _measure_lag(self, announced_end: int, now: float) -> None:
-        """Time how long this node takes to reach one announcement after another."""
+    def _measure_lag(self, now: float) -> None:
+        """Time how long this node takes to reach one of the leader's announcements after another."""
         paxos = self._paxos
-        if paxos.decided_end >= announced_end:
-            self._is_lagging, self._announced_end, self._announced_at = False, 0, inf
+        if paxos.decided_end >= self._announced_end or paxos.leader is None or paxos.is_leader:
+            self._is_lagging, self._awaited_end, self._awaited_since = False, 0, inf
             return
-        is_late = now - self._announced_at > _LAG_TIMEOUTS * self._timeout_s + 2 * paxos.round_trip_timeout_s
-        if paxos.decided_end >= self._announced_end:
-            self._is_lagging, self._announced_end, self._announced_at = is_late, announced_end, now
+        is_late = now - self._awaited_since > _LAG_TIMEOUTS * self._timeout_s + 2 * paxos.round_trip_timeout_s
+        if paxos.decided_end >= self._awaited_end:
+            self._is_lagging, self._awaited_end, self._awaited_since = is_late, self._announced_end, now
         elif is_late:
             self._is_lagging = True
 

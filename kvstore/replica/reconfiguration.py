@@ -470,13 +470,13 @@ def _check_impairments(
     """Refuse `target` unless the working voters are a quorum of it.
 
     A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
-    cluster depend on one, but a cluster that already does may change, since that can be the remedy.
+    cluster depend on one. A cluster that is already short of space may change, since that can be the remedy.
     """
     # Whether it already does must not depend on whose reply to the latest heartbeat happens to come first.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
     lasting = [m for m, verdict in verdicts.items() if verdict.may_lead and verdict.has_room and m in progress.alive]
     must_last = is_quorum(current, lasting)
-    working = [member for member in live if (member in lasting if must_last else verdicts[member].votes)]
+    working = [member for member in live if (member in lasting if must_last else verdicts[member].may_lead)]
     if is_quorum(target, working):
         return None
     impaired = [voter for voter in target.voters if voter in live and voter not in working]

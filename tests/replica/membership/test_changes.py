@@ -129,6 +129,14 @@ def test_change_that_relies_on_an_impaired_voter_is_refused(impairment: Impairme
     assert cluster.change(RemoveMember(3)).refusal is None
 
 
+def test_one_of_two_stalled_voters_is_not_removed() -> None:
+    """The cluster would then need the other one, whose stall may be the one that does not end."""
+    cluster = Cluster()
+    for node in (2, 3):
+        impair(cluster, node, Impairment.STALLED_STATE)
+    assert cluster.change(RemoveMember(2)).refusal.reason is RefusalReason.NO_QUORUM
+
+
 def test_cluster_that_is_short_of_space_everywhere_can_grow() -> None:
     cluster = Cluster()
     for node in (2, 3, 1):

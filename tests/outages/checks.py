@@ -12,8 +12,8 @@ CALL_TIMEOUT_S: Final = 3.0
 LOCK_TTL_S: Final = 4
 PROGRESS_S: Final = 5.0
 """For the cluster to get over a fault. A client also gets `CALL_TIMEOUT_S` for each sick node that it may try."""
-LOCK_EXTRA_S: Final = 2 * LOCK_TTL_S
-"""A contender may have to wait for a lease that the other has failed to revoke, and for one of its own."""
+LOCK_EXTRA_S: Final = 2 * LOCK_TTL_S + 6
+"""A contender may wait for two leases that were not revoked, and for eight writes in a row on a slow quorum."""
 BACKUP_S: Final = 20.0
 JOIN_S: Final = 30.0
 RECOVERY_S: Final = 30.0

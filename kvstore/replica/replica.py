@@ -200,6 +200,8 @@ class Replica:
             case Accepted() | HeartbeatReply():  # the most frequent cases come first
                 self._paxos.receive(sender, message, now)
             case Heartbeat():
+                if -inf < self._check_at < now - self._paxos.config.election_timeout_s:
+                    self.check_health(now)  # or the reply would report the health from before a pause
                 self._paxos.receive(sender, message, now)
                 self.health.on_heartbeat(message, now)
             case Accept() | Decided():

@@ -9,6 +9,7 @@ import pytest
 from kvstore.paxos.types import NodeId
 from kvstore.replica.membership.changes import RemoveMember
 from tests.outages.checks import JOIN_S
+from tests.virtual.disk import STATE
 from tests.virtual.faulty import FaultyCluster
 from tests.waiting import until
 
@@ -64,3 +65,16 @@ async def test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherite
             await cluster.client(leader, pipelined=False).put("key", "value")
             assert not change.done()
             assert (await change).refusal is not None
+
+
+async def test_voter_that_resumes_with_a_stalled_disk_does_not_pass_for_healthy(tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        leader, (sick, healthy) = cluster.node(cluster.leader), cluster.followers
+        with cluster.stalled(sick, STATE):
+            await until(lambda: cluster.node(sick).store.is_checkpointing)
+            with cluster.machine(sick).paused():
+                await asyncio.sleep(2)
+                change = asyncio.create_task(leader.change_members(RemoveMember(NodeId(healthy))))
+                await asyncio.sleep(0.3)
+            await until(lambda: change.done() or leader.configuration().leaving)
+            assert not leader.configuration().leaving

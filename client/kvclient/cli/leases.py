@@ -162,10 +162,10 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     Exits with COMMAND's exit code, or with 1 if the lock is not acquired within --wait. If the lock is lost, COMMAND
     is stopped and the exit code is 3. After SIGTERM or SIGHUP, COMMAND is stopped and the exit code is 130.
 
-    To stop COMMAND, all of its processes get SIGTERM, and SIGKILL within 5 seconds and before the lease can expire. So
-    do those that it leaves running when it exits. The lock is released once they have ended. If kv-client is killed,
-    COMMAND is stopped too, and the lock stays taken until its lease expires. Outside Linux, only COMMAND's first
-    process is stopped, and only while kv-client runs.
+    To stop COMMAND, all of its processes get SIGTERM, and SIGKILL within 5 seconds and before the lease can expire.
+    Those that it leaves running when it exits get 5 seconds to finish first. The lock is released once all have ended.
+    If kv-client is killed, COMMAND is stopped too, and the lock stays taken until its lease expires. Outside Linux,
+    only COMMAND's first process is stopped, and only while kv-client runs.
 
     \b
     Examples:

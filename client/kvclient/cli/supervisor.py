@@ -77,6 +77,15 @@ def _now() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def _warn(message: str) -> None:
+    """Print a line, unless that would wait or fail. Nothing may keep the supervisor from its deadlines."""
+    try:
+        if select.select([], [2], [], 0)[1]:
+            os.write(2, f"kv-client: {message}\n".encode())
+    except OSError:
+        pass
+
+
 def _supervise(channel: int, grace_s: float, command: list[str]) -> tuple[int, bool]:
     """Run `command` until none of its processes is left. Return its exit code, and whether it was cut short."""
     terminate_at, kill_at = DEADLINES.unpack(os.read(channel, DEADLINES.size))
@@ -97,21 +106,25 @@ def _supervise(channel: int, grace_s: float, command: list[str]) -> tuple[int, b
     inputs.register(channel, select.POLLIN)
     inputs.register(wakeups, select.POLLIN)
     exit_code: int | None = None
-    terminated_at, is_cut_short = float("inf"), False
+    exited_at = terminated_at = float("inf")
     while True:
         exit_codes, has_children = _reap()
-        if exit_code is None:
-            exit_code = exit_codes.get(child)
+        now = _now()
+        if exit_code is None and child in exit_codes:
+            exit_code, exited_at = exit_codes[child], now
         if not has_children:
             assert exit_code is not None, "the command is one of the children"
-            return exit_code, is_cut_short
-        now = _now()
-        if now < terminated_at and (now >= terminate_at or exit_code is not None):
-            terminated_at, is_cut_short = now, exit_code is None
+            return exit_code, terminated_at < exited_at
+        # What the command leaves behind may be about to finish, such as a filter of its output.
+        stop_at = min(terminate_at, exited_at + grace_s)
+        if stop_at <= now < terminated_at:
+            terminated_at = now
             _signal_descendants(signal.SIGTERM, signal.SIGCONT)
+            if exit_code is not None:
+                _warn("stopping the processes that the command has left behind; end it with `wait` to let them finish")
         if now >= min(kill_at, terminated_at + grace_s):
             _signal_descendants(signal.SIGKILL)  # in each round, since a process may fork just before it is hit
-        due_at = terminate_at if now < terminated_at else min(kill_at, terminated_at + grace_s)
+        due_at = stop_at if now < terminated_at else min(kill_at, terminated_at + grace_s)
         for descriptor, _ in inputs.poll(1000 * min(max(due_at - now, _KILL_INTERVAL_S), _CLOCK_CHECK_S)):
             if descriptor == wakeups:
                 os.read(wakeups, 4096)

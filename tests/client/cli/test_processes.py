@@ -111,6 +111,13 @@ def test_all_processes_end_before_the_release(start_job, client, tmp_path, holde
 
 
 @pytest.mark.slow
+def test_filter_of_the_output_may_finish_after_the_command(environment, tmp_path):
+    script = f"exec > >(sort -n | tail -1 > {tmp_path}/last); seq 20000"
+    subprocess.run([*COMMAND, *HOLDERS["lock"], "--", "bash", "-c", script], env=environment, check=True)
+    assert (tmp_path / "last").read_text() == "20000\n"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda number: number.name)
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_all_processes_end_before_the_lease_of_a_dead_holder(start_job, client, tmp_path, send, signal_number):

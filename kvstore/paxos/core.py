@@ -469,7 +469,8 @@ class Paxos:
         if has_started or was_candidate:
             return
         # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
-        # learned yet, so it asks a peer for newer slots.
+        # learned yet, so it asks a peer for newer slots. Like a voter, it gives up on a silent leader.
+        self._election.set_leader(None, self._election.ballot)
         self._election.restart_timer(Delay.CAMPAIGN, self._now)
         source = self._catch_up.next_peer_to_poll(self._catch_up_peers)
         if source is not None:

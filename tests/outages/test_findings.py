@@ -78,3 +78,13 @@ async def test_voter_that_resumes_with_a_stalled_disk_does_not_pass_for_healthy(
                 await asyncio.sleep(0.3)
             await until(lambda: change.done() or leader.configuration().leaving)
             assert not leader.configuration().leaving
+
+
+async def test_learner_that_is_cut_off_sends_its_watches_elsewhere(tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        cluster.join(4, learner=True)
+        leader = await cluster.settled(4)
+        async with cluster.client(4, leader, pipelined=False).watch("key") as watch:
+            with cluster.network.cut(cluster.links(4)):
+                await cluster.client(leader).put("key", "value")
+                assert await watch.next(timeout=8) is not None

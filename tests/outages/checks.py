@@ -31,6 +31,7 @@ _ROUTINE_MESSAGES: Final = (
     "receiving snapshot",
     "%s",
     "not ready",
+    "cluster bootstrapped",
 )
 
 

@@ -458,6 +458,7 @@ class Paxos:
             election.restart_timer(Delay.CAMPAIGN, self._now)
 
     def _on_election_timeout(self) -> None:
+        self._election.set_leader(None, self._election.ballot)  # even a node that cannot campaign gives up on it
         if self._acceptor.promised > self._barrier.durable_promise:
             # A further ballot would only wait for the same disk.
             self._election.restart_timer(Delay.CAMPAIGN, self._now)
@@ -469,8 +470,7 @@ class Paxos:
         if has_started or was_candidate:
             return
         # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
-        # learned yet, so it asks a peer for newer slots. Like a voter, it gives up on a silent leader.
-        self._election.set_leader(None, self._election.ballot)
+        # learned yet, so it asks a peer for newer slots.
         self._election.restart_timer(Delay.CAMPAIGN, self._now)
         source = self._catch_up.next_peer_to_poll(self._catch_up_peers)
         if source is not None:

@@ -9,7 +9,7 @@ import pytest
 from kvstore.paxos.types import NodeId
 from kvstore.replica.membership.changes import RemoveMember
 from tests.outages.checks import JOIN_S
-from tests.virtual.disk import STATE
+from tests.virtual.disk import LOG, STATE
 from tests.virtual.faulty import FaultyCluster
 from tests.waiting import until
 
@@ -88,3 +88,13 @@ async def test_learner_that_is_cut_off_sends_its_watches_elsewhere(tmp_path: Pat
             with cluster.network.cut(cluster.links(4)):
                 await cluster.client(leader).put("key", "value")
                 assert await watch.next(timeout=8) is not None
+
+
+async def test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader(tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        sick, successor = cluster.followers
+        with cluster.stalled(sick, LOG):
+            await cluster.client(cluster.leader).maintenance.move_leader(successor)
+            await until(lambda: cluster.node(sick).status().leader == successor)
+            with cluster.network.cut(cluster.links(sick)):
+                await until(lambda: cluster.node(sick).status().leader is None)

@@ -98,3 +98,14 @@ async def test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leade
             await until(lambda: cluster.node(sick).status().leader == successor)
             with cluster.network.cut(cluster.links(sick)):
                 await until(lambda: cluster.node(sick).status().leader is None)
+
+
+async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: Path) -> None:
+    """Its session has moved to the leader, and has the follower to go back to."""
+    async with FaultyCluster(tmp_path) as cluster:
+        client = cluster.client(cluster.followers[0], timeout=8)
+        await client.put("key", "before")
+        await asyncio.sleep(1)  # for the move
+        await client.put("key", "through the leader")
+        with cluster.network.cut(cluster.links(cluster.leader)):
+            await client.put("key", "after")

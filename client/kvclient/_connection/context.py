@@ -102,11 +102,9 @@ class ClientContext:
         self.check_connection: Callable[[socket.socket], None] | None = None
         share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
-        self.stall_timeout_s = (
-            STALL_TIMEOUT_SINGLE_S
-            if len(self.endpoints) == 1 and refresh_interval_s is None
-            else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
-        )
+        self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
+        is_single = len(self.endpoints) == 1 and refresh_interval_s is None
+        self.stall_timeout_s = STALL_TIMEOUT_SINGLE_S if is_single else self._failover_timeout_s
         self.rng = random.Random()  # noqa: S311  # only for backoff jitter
 
     def update_endpoints(self, members: Iterable[Member]) -> None:
@@ -139,13 +137,15 @@ class ClientContext:
             return [address for address in addresses if address in self.endpoints]
         return addresses
 
-    def stall_timeout_after(self, stalls: int) -> float:
+    def stall_timeout_after(self, stalls: int, endpoint: str) -> float:
         """Return the stall timeout after that many in a row. It doubles each time that all endpoints have had a turn.
 
         If every server is slower than the timeout, the client would otherwise abandon each attempt before its answer.
+        An `endpoint` that is not one of the client's is a leader's address, from which it can always go back.
         """
         rounds = min(stalls // len(self.endpoints), 10)
-        return min(self.stall_timeout_s * 2.0**rounds, max(self.stall_timeout_s, STALL_TIMEOUT_SINGLE_S))
+        timeout_s = self.stall_timeout_s if endpoint in self.endpoints else self._failover_timeout_s
+        return min(timeout_s * 2.0**rounds, STALL_TIMEOUT_SINGLE_S)
 
     def timeout_or_default(self, timeout_s: Duration | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""

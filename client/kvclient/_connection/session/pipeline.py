@@ -205,7 +205,7 @@ class Pipeline:
             self._pool,
             request,
             connect_timeout_s=self._context.connect_timeout_s,
-            stall_timeout_s=self._context.stall_timeout_after(self._stalls),
+            stall_timeout_s=self._context.stall_timeout_after(self._stalls, endpoint),
         )
 
     def _activate(self, stream: "_SessionStream", first: ServerBatch) -> None:

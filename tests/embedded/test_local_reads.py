@@ -193,6 +193,7 @@ def test_store_that_takes_over_the_path_is_not_read(kv, data):
     kv.put("key", "ours")  # in a row with the same id
     wait_until_stored(kv)
     kv._reads.reset_after_fork()
+    assert kv.get("absent") is None  # finds the table again, but opens no database yet
     with frozen(data):  # so that it cannot notice
         data.rename(data.with_name("moved"))
         data.with_name("other").rename(data)

@@ -107,6 +107,7 @@ MUTANTS: Final = (
     Mutant(
         "makes a change that leaves no live quorum",
         Edit(_check_health, "if not is_quorum(configuration, live):", "if False:"),
+        Edit(_check_health, "_check_impairments(current, target, progress, live)", "None"),
     ),
     Mutant(
         "lets an outdated configuration undo a change",

@@ -32,7 +32,7 @@ from kvstore.before_1_0.increments import cut_increment
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
-from kvstore.replica.applier import member_set
+from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store

@@ -19,7 +19,7 @@ from kvclient.types import EndpointStatus, Member
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from kvstore.replica.health import judge
+from kvstore.replica.leadership.health import judge
 from kvstore.replica.membership.member_state import Impairment
 
 _SYNC_MEAN_MAX_S: Final = 0.05

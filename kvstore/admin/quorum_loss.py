@@ -31,7 +31,7 @@ from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload
 from kvstore.recovery.replica import is_state_marked_corrupt, load_configurations
-from kvstore.replica.applier import member_set
+from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt, StateUnusable, UnknownCommand

@@ -183,7 +183,7 @@ class Backend(StateBackend, Protocol):
         """Return the whole seconds that are left of an existing lease's TTL."""
 
     def time_ms(self) -> int:
-        """Return the cluster's Unix time (see `kvstore.replica.cluster_clock`)."""
+        """Return the cluster's Unix time (see `kvstore.replica.requests.cluster_clock`)."""
 
     async def read_log(self, first_slot: int) -> LogReadResponse:
         """Return a page of applied slots from `first_slot` on. Of the header, only the revision is set."""

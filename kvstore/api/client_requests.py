@@ -21,9 +21,10 @@ from kvstore.api.errors import (
     write_rejection_to_error,
 )
 from kvstore.replica.config import Overloaded
-from kvstore.replica.health import Serves
+from kvstore.replica.leadership.health import Serves
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.replica.replica import Replica
+from kvstore.replica.requests.write_queue import Write
 from kvstore.replica.steps import (
     ClientResponse,
     LeasesRenewed,
@@ -33,7 +34,6 @@ from kvstore.replica.steps import (
     SessionResults,
     WriteApplied,
 )
-from kvstore.replica.write_queue import Write
 from kvstore.state.results import Rejection, Result
 
 T = TypeVar("T")

@@ -1,7 +1,7 @@
 """etcd's Lease service.
 
 Grants and revocations are ordinary writes, and time-to-live requests are linearizable reads. Keep-alives take a path of
-their own to the log (`kvstore.replica.leases`).
+their own to the log (`kvstore.replica.requests.leases`).
 """
 
 import asyncio

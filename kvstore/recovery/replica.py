@@ -39,12 +39,12 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, LearnRecord, LogWrite, RecoveredState
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, Value, WriteId
 from kvstore.recovery.integrity import check_pages, verify_rows
-from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.handover import campaign_delay_s
-from kvstore.replica.log_queue import LogQueue
+from kvstore.replica.leadership.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
-from kvstore.replica.stopwatch import Downtime
+from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.replica.requests.stopwatch import Downtime
+from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from kvstore.paxos.types import AcceptorId
-from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.replica.storage.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.state.resumable import WORK_PER_ITERATION
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
@@ -19,7 +19,7 @@ class Overloaded(Exception):
 class HistoryRetention:
     """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off.
 
-    `kvstore.replica.compaction` has the rule.
+    `kvstore.replica.storage.compaction` has the rule.
 
     Attributes:
         quiet_bytes: History of up to this size is kept however old it is.

@@ -34,19 +34,11 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
 )
 from kvstore.paxos.types import AcceptorId, Ballot, Payload, ProposalId, Slot
-from kvstore.replica.applier import Applier
-from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
-from kvstore.replica.disk_alarm import DiskAlarmProposer
-from kvstore.replica.handover import Handover, best_successor
-from kvstore.replica.health import Health, judge_report
-from kvstore.replica.leases import LeaseManager
-from kvstore.replica.linearizable_reads import LinearizableReads
-from kvstore.replica.log_queue import LogQueue
-from kvstore.replica.log_truncation import LogRetention
-from kvstore.replica.maintenance import MaintenanceScheduler
+from kvstore.replica.leadership.handover import Handover, best_successor
+from kvstore.replica.leadership.health import Health, judge_report
 from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -59,9 +51,13 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.replica.quota import Quota
-from kvstore.replica.reconfiguration import Membership
-from kvstore.replica.router import Router
+from kvstore.replica.requests.applier import Applier
+from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.replica.requests.leases import LeaseManager
+from kvstore.replica.requests.linearizable_reads import LinearizableReads
+from kvstore.replica.requests.router import Router
+from kvstore.replica.requests.stopwatch import Downtime, Stopwatch
+from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.replica.steps import (
     CheckpointState,
     FetchSnapshot,
@@ -73,8 +69,12 @@ from kvstore.replica.steps import (
     StateQuarantined,
     Step,
 )
-from kvstore.replica.stopwatch import Downtime, Stopwatch
-from kvstore.replica.writes import Proposals, WritePipeline
+from kvstore.replica.storage.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
+from kvstore.replica.storage.log_queue import LogQueue
+from kvstore.replica.storage.log_truncation import LogRetention
+from kvstore.replica.storage.maintenance import MaintenanceScheduler
+from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store

@@ -16,7 +16,7 @@ from kvstore.paxos.messages import DecidedEntry, Envelope, Message
 from kvstore.paxos.types import AcceptorId, Slot
 from kvstore.replica.membership.changes import ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
-from kvstore.replica.write_queue import Write
+from kvstore.replica.requests.write_queue import Write
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
 

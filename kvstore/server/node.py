@@ -44,7 +44,7 @@ from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.thrifty import ThriftySender
 from kvstore.peers.transport.transport import PeerTransport
-from kvstore.replica.health import Fitness, HealthStatus, judge
+from kvstore.replica.leadership.health import Fitness, HealthStatus, judge
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
@@ -259,7 +259,7 @@ class Node(ClientRequests):
     # Stepping aside
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
-        """Report an impairment with its `reason`, or with None its end. See `kvstore.replica.health`."""
+        """Report an impairment with its `reason`, or with None its end. See `kvstore.replica.leadership.health`."""
         self.replica.health.set_impairment(impairment, reason)
 
     def _report_health(self) -> None:

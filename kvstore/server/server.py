@@ -72,11 +72,11 @@ from kvstore.recovery.replica import (
     recover_replica,
     reset_log_if_removed,
 )
-from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.membership.changes import RaiseVersion
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
+from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import report_low_space, wait_for_space

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.api.frontend import Frontend, ServingState
 from kvstore.net.resolver import resolve_listener
-from kvstore.replica.health import HealthStatus, Serves
+from kvstore.replica.leadership.health import HealthStatus, Serves
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.tls import NodeTls
 

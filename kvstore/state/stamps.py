@@ -1,6 +1,6 @@
 """Stamps: when each change of a key was made, and by whom.
 
-The time comes from the log: the leader writes it into each batch (see `kvstore.replica.cluster_clock`). It never
+The time comes from the log: the leader writes it into each batch (see `ClusterClock`). It never
 decreases with the revision, so the revision for a time is found by bisection.
 
 If most clocks were once far ahead, that rule alone would stop the time for years. A leader that finds so orders a

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
 
-from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS
+from kvstore.replica.storage.corruption import CHECK_INTERVAL_SLOTS
 from kvstore.state.database.schema import read_progress, write_progress
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.acceptor_log.helpers import flip_bit

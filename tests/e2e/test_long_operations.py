@@ -14,8 +14,8 @@ from tests.e2e.clusters import call_rpc, client_per_node, status_of
 from tests.e2e.etcdctl import Etcdctl
 from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 
-# The real timeouts are the point, so this needs an idle machine. tests/replica/test_applier.py checks the same on a
-# virtual clock.
+# The real timeouts are the point, so this needs an idle machine. tests/replica/requests/test_applier.py checks the
+# same on a virtual clock.
 pytestmark = [pytest.mark.e2e, pytest.mark.soak]
 
 KEYS = 200_000

@@ -14,7 +14,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.session import SessionService
 from kvstore.api.session.stream import SessionStream
 from kvstore.api.watch.hub import WatchStream
-from kvstore.replica.quota import Quota
+from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.permissions import KeySet, Permissions, flatten_txn
@@ -52,7 +52,7 @@ MUTANTS: Final = (
     Mutant(
         "counts a forwarded write against the quota although it will be denied",
         _LEADER_COUNTS_ALL,
-        test="tests/replica/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-False]",
+        test="tests/replica/storage/test_quota.py::test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied[put-False]",
     ),
     Mutant(
         "measures a write before it is authorized",

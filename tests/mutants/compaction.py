@@ -2,15 +2,15 @@
 
 from typing import Final
 
-from kvstore.replica.maintenance import GarbageCollectionScheduler
-from kvstore.replica.quota import Quota
 from kvstore.replica.replica import Replica
+from kvstore.replica.storage.maintenance import GarbageCollectionScheduler
+from kvstore.replica.storage.quota import Quota
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from tests.mutants.mutant import Edit, Mutant
 
 _SIM: Final = "tests/sim/test_compaction.py"
-_REPLICA: Final = "tests/replica/test_compaction.py"
+_REPLICA: Final = "tests/replica/storage/test_compaction.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -20,11 +20,11 @@ from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.recovery import replica as recovery
-from kvstore.replica.applier import Applier
-from kvstore.replica.handover import Handover
-from kvstore.replica.health import Health
-from kvstore.replica.log_queue import LogQueue
-from kvstore.replica.maintenance import MaintenanceScheduler
+from kvstore.replica.leadership.handover import Handover
+from kvstore.replica.leadership.health import Health
+from kvstore.replica.requests.applier import Applier
+from kvstore.replica.storage.log_queue import LogQueue
+from kvstore.replica.storage.maintenance import MaintenanceScheduler
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
@@ -173,7 +173,7 @@ MUTANTS: Final = (
     Mutant(
         "truncates slots that no durable state contains",
         Edit(MaintenanceScheduler.prepare_truncation, "target > self._store.durable_end", "False"),
-        test="tests/replica/test_log_truncation.py::test_truncated_logs_survive_power_loss",
+        test="tests/replica/storage/test_log_truncation.py::test_truncated_logs_survive_power_loss",
     ),
     Mutant(
         "treats a checkpoint as durable when it starts",

@@ -10,9 +10,9 @@ from typing import Final
 
 from kvstore.api import concurrency
 from kvstore.api.concurrency import WaitQueues
-from kvstore.replica.cluster_clock import ClusterClock
-from kvstore.replica.leases import LeaseManager, Renewals
-from kvstore.replica.stopwatch import Stopwatch
+from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.replica.requests.leases import LeaseManager, Renewals
+from kvstore.replica.requests.stopwatch import Stopwatch
 from kvstore.state import leases
 from kvstore.state.apply import Executor
 from kvstore.state.draft import Draft
@@ -22,7 +22,7 @@ from kvstore.state.operations import increment
 from kvstore.state.operations.lease_grant import LeaseGrantRules
 from tests.mutants.mutant import Edit, Mutant
 
-_TESTS: Final = "tests/replica/test_leases.py"
+_TESTS: Final = "tests/replica/requests/test_leases.py"
 _DOWNTIME: Final = "tests/sim/test_downtime.py"
 
 MUTANTS: Final = (

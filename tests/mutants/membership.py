@@ -19,7 +19,7 @@ from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.link import PeerLink
 from kvstore.recovery.replica import recover_replica
 from kvstore.replica.membership.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
-from kvstore.replica.reconfiguration import Coordinator, Membership, _check_health
+from kvstore.replica.membership.reconfiguration import Coordinator, Membership, _check_health
 from kvstore.replica.replica import Replica
 from tests.mutants.mutant import Edit, Mutant
 

@@ -9,12 +9,12 @@ from typing import Final
 
 from kvstore.api.client_requests import ClientRequests
 from kvstore.peers.transport.link_state import LinkState
-from kvstore.replica.applier import Applier
-from kvstore.replica.leases import LeaseManager
-from kvstore.replica.linearizable_reads import LinearizableReads
-from kvstore.replica.router import Router
-from kvstore.replica.write_queue import WriteQueue
-from kvstore.replica.writes import Proposals, WritePipeline
+from kvstore.replica.requests.applier import Applier
+from kvstore.replica.requests.leases import LeaseManager
+from kvstore.replica.requests.linearizable_reads import LinearizableReads
+from kvstore.replica.requests.router import Router
+from kvstore.replica.requests.write_queue import WriteQueue
+from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.cost_budget import CostBudget
@@ -57,17 +57,17 @@ MUTANTS: Final = (
     Mutant(
         "delays lease renewals while a slot is suspended",
         Edit(LeaseManager._reply, "lease is not None and not", "False and not"),
-        test="tests/replica/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
+        test="tests/replica/requests/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
         "renews a lease whose revoke is suspended",
         Edit(Applier.may_end_lease, "lease_id in self._ending_leases", "False"),
-        test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_revoke",
+        test="tests/replica/requests/test_applier.py::test_renewal_waits_for_a_decided_revoke",
     ),
     Mutant(
         "reports a lease as missing while its grant is in a suspended slot",
         Edit(LeaseManager._reply, "lease is not None and not", "not"),
-        test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_grant",
+        test="tests/replica/requests/test_applier.py::test_renewal_waits_for_a_decided_grant",
     ),
     # Retry sessions
     Mutant("applies a duplicate request again", Edit(Executor.apply, "if cached is not None:", "if False:")),
@@ -149,40 +149,40 @@ MUTANTS: Final = (
         "adopts a session that the node opened before it restarted",
         # A session is opened by a log entry, whose `incarnation` tells which run of the node requested it.
         Edit(WritePipeline._complete_open_session, " and request.incarnation == self._config.incarnation", ""),
-        test="tests/replica/test_write_failover.py::test_write_of_previous_incarnation_completes_no_new_write",
+        test="tests/replica/requests/test_write_failover.py::test_write_of_previous_incarnation_completes_no_new_write",
     ),
     Mutant(
         "acknowledges responses that are still pending",
         # With its writes, the node tells the store which responses it no longer needs, so that the store can evict
         # them from the cache. `lowest` is the lowest sequence for which the node still awaits a response.
         Edit(WritePipeline._try_to_number, "acknowledged_below = lowest", "acknowledged_below = sequence"),
-        test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
+        test="tests/replica/requests/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     Mutant(
         "has more writes outstanding than the session caches responses for",
         Edit(WritePipeline._try_to_number, "lowest + self._window", "sequence + self._window"),
-        test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
+        test="tests/replica/requests/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     # Writes
     Mutant(
         "answers a put batch with the result of a differently grouped copy",
         Edit(WritePipeline.on_applied, "write.request_count == count_requests(entry)", "True"),
-        test="tests/replica/test_writes.py::test_differently_batched_copy_does_not_complete_put_batch[decided0]",
+        test="tests/replica/requests/test_writes.py::test_differently_batched_copy_does_not_complete_put_batch[decided0]",
     ),
     Mutant(
         "reports a sent write as not proposed",
         Edit(WritePipeline.cancel, "not write.attempts", "True"),
-        test="tests/replica/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
+        test="tests/replica/requests/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
     ),
     Mutant(
         "forgets a sent write that cannot be withdrawn",
         Edit(WritePipeline.withdraw, " or pending[sequence].attempts", ""),
-        test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
+        test="tests/replica/requests/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
         "forgets the attempts of a write that is submitted again",
         Edit(WritePipeline.submit, "write.attempts = previous.attempts", "pass"),
-        test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
+        test="tests/replica/requests/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
         "tells the client of any cancelled write that it was not proposed",
@@ -191,17 +191,17 @@ MUTANTS: Final = (
     Mutant(
         "proposes a cancelled write",
         Edit(WriteQueue.take, "if item.is_wanted:", "if True:"),
-        test="tests/replica/test_node_session.py::test_cancelled_write_is_not_resent",
+        test="tests/replica/requests/test_node_session.py::test_cancelled_write_is_not_resent",
     ),
     Mutant(
         "drops pending proposals on losing leadership",
         Edit(Proposals.requeue_writes_in_flight, "self._writes.resend(self.in_flight.values())", "pass"),
-        test="tests/replica/test_write_failover.py::test_proposal_that_lost_its_slot_is_resent",
+        test="tests/replica/requests/test_write_failover.py::test_proposal_that_lost_its_slot_is_resent",
     ),
     Mutant(
         "drops the entry that overflows a batch",
         Edit(WriteQueue.take, "items.appendleft(item)", "self.request_count -= item.request_count"),
-        test="tests/replica/test_writes.py::test_batch_request_limit",
+        test="tests/replica/requests/test_writes.py::test_batch_request_limit",
     ),
     Mutant(
         "returns the results of a batch in reverse order",
@@ -234,12 +234,12 @@ MUTANTS: Final = (
     Mutant(
         "reads before applying up to the read index",
         Edit(LinearizableReads.on_answer, "(index, attempt)", "(Slot(0), attempt)"),
-        test="tests/replica/test_linearizable_reads.py::test_read_waits_until_index_is_applied",
+        test="tests/replica/requests/test_linearizable_reads.py::test_read_waits_until_index_is_applied",
     ),
     Mutant(
         "adds a read to an in-flight ReadIndex request",
         Edit(LinearizableReads.add, "= self._next_attempt", "= self._next_attempt - (self.sent_at < inf)"),
-        test="tests/replica/test_linearizable_reads.py::test_read_does_not_join_read_index_request_in_flight",
+        test="tests/replica/requests/test_linearizable_reads.py::test_read_does_not_join_read_index_request_in_flight",
     ),
     Mutant(
         "discards the late answer to a repeated ReadIndex request",
@@ -258,12 +258,12 @@ MUTANTS: Final = (
             "ReadIndexReply(message.message_id, confirmed=False, index=Slot(0))",
             "ReadIndexReply(message.message_id, confirmed=True, index=self._paxos.status().decided_end)",
         ),
-        test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
+        test="tests/replica/requests/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     Mutant(
         "treats a rejected ReadIndex as confirmed",
         Edit(LinearizableReads.on_answer, "if not confirmed:", "if False:"),
-        test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
+        test="tests/replica/requests/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     # MVCC
     Mutant(

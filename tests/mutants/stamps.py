@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from kvstore.replica.cluster_clock import ClusterClock
-from kvstore.replica.maintenance import MaintenanceScheduler
+from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.replica.storage.maintenance import MaintenanceScheduler
 from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant

@@ -9,11 +9,13 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.api.watch import WatchService
 from kvstore.paxos.election import Election
 from kvstore.paxos.proposer import Proposer
-from kvstore.replica import handover, quota, reconfiguration
-from kvstore.replica.disk_alarm import DiskAlarmProposer
-from kvstore.replica.handover import Handover, campaign_delay_s
-from kvstore.replica.health import Health
-from kvstore.replica.quota import Quota
+from kvstore.replica.leadership import handover
+from kvstore.replica.leadership.handover import Handover, campaign_delay_s
+from kvstore.replica.leadership.health import Health
+from kvstore.replica.membership import reconfiguration
+from kvstore.replica.storage import quota
+from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
+from kvstore.replica.storage.quota import Quota
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIOS: Final = "tests/sim/test_step_aside.py"
@@ -61,7 +63,7 @@ MUTANTS: Final = (
     Mutant(
         "rejects puts until the leader itself has applied the end of NOSPACE",
         Edit(Quota.limit, "map(_may_end_alarm, unapplied)", "()"),
-        test="tests/replica/test_quota.py::test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm",
+        test="tests/replica/storage/test_quota.py::test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm",
     ),
     Mutant(
         "logs the values of puts during NOSPACE",
@@ -71,12 +73,12 @@ MUTANTS: Final = (
     Mutant(
         "leaves the batches in flight out of the quota",
         Edit(Quota._added_bytes, "for each in unapplied", "for each in ()"),
-        test="tests/replica/test_quota.py::test_batches_in_flight_count_toward_the_quota",
+        test="tests/replica/storage/test_quota.py::test_batches_in_flight_count_toward_the_quota",
     ),
     Mutant(
         "stores a put whose value was removed during NOSPACE",
         Edit(quota._reject_without_logging_values, "batch.quota_room.SetInParent()", "pass"),
-        test="tests/replica/test_quota.py::test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first",
+        test="tests/replica/storage/test_quota.py::test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first",
     ),
     # A stalled state
     Mutant(

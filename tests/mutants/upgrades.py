@@ -5,8 +5,8 @@ Each `Edit(function, old, new)` patches source text. The named test must then fa
 
 from typing import Final
 
-from kvstore.replica.reconfiguration import Coordinator, _check_health, _check_support
-from kvstore.replica.writes import Proposals
+from kvstore.replica.membership.reconfiguration import Coordinator, _check_health, _check_support
+from kvstore.replica.requests.writes import Proposals
 from kvstore.state.apply import Executor
 from tests.mutants.mutant import Edit, Mutant
 

@@ -66,7 +66,7 @@ class Settings:
             "kvstore.state.database.checkpointer.CHECKPOINT_BYTES": self.checkpoint_bytes,
             "kvstore.peers.snapshot.stream._HISTORY_FRAME_BYTES": 64 << 10,
             "kvstore.recovery.integrity._SCRUB_INTERVAL_S": 8.0,
-            "kvstore.replica.corruption.CHECK_INTERVAL_SLOTS": 50,
+            "kvstore.replica.storage.corruption.CHECK_INTERVAL_SLOTS": 50,
             "kvstore.server.server._REBUILD_BACKOFF_S": 5.0,
         }
         defaults = ReplicaConfig.__init__.__kwdefaults__

@@ -9,7 +9,7 @@ import pytest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Envelope, Transfer
 from kvstore.paxos.types import NotLeader
-from kvstore.replica.handover import best_successor
+from kvstore.replica.leadership.handover import best_successor
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, start_cluster
 from tests.paxos.harness import SingleNode, ballot, node, payload
 

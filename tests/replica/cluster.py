@@ -24,6 +24,7 @@ from kvstore.paxos.messages import Accept, Message
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward, ReplicaMessage
+from kvstore.replica.requests.write_queue import Write
 from kvstore.replica.steps import (
     ClientResponse,
     LeasesRenewed,
@@ -37,7 +38,6 @@ from kvstore.replica.steps import (
     Step,
     WriteApplied,
 )
-from kvstore.replica.write_queue import Write
 from kvstore.sim.actions import expand_put_batches
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from kvstore.replica.health import HealthStatus, Serves
+from kvstore.replica.leadership.health import HealthStatus, Serves
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.server.serving import NodeFacts, StartStep, serving_state
 

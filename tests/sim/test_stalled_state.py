@@ -8,7 +8,7 @@ import pytest
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, PutResponse
 
-from kvstore.replica.health import Serves
+from kvstore.replica.leadership.health import Serves
 from kvstore.replica.steps import CheckpointState, Step
 from kvstore.sim import World
 from kvstore.sim.linearizability.history import Unknown

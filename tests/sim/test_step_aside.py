@@ -3,7 +3,7 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
 
-from kvstore.replica.health import HealthStatus, Serves
+from kvstore.replica.leadership.health import HealthStatus, Serves
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.engine.network import LinkFault

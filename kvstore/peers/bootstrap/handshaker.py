@@ -10,7 +10,7 @@ from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId
 from kvstore.peers.transport.handshake import Channel, Handshake, HandshakeContext, HandshakeRejection, verify_handshake
-from kvstore.replica.cluster_clock import ClusterClock
+from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
 

@@ -1,1 +1,1 @@
-"""The rules for the cluster configuration that Paxos replicates: membership changes and cluster versions."""
+"""Who is a member: the rules for the configuration that Paxos replicates, and how a change of it is carried out."""

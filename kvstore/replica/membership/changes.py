@@ -10,7 +10,7 @@ id to the *storage id* that identifies the log on its disk, so that a node that 
 cannot return as the same acceptor. A leaving member is a learner that stays until the remaining voters no longer need
 its copy of the log.
 
-A change refers to a member by its node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
+A change refers to a member by its node id. `reconfiguration.py` decides when a change is safe to make.
 
 A configuration's `epoch` is its sequence number, and its `version`, the *cluster version*, is the protocol version that
 all members support. The `promoting` field lists the learners that become voters automatically once they have caught up.

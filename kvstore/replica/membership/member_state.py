@@ -11,7 +11,7 @@ from kvstore.paxos.core import Paxos
 
 
 class Impairment(enum.IntEnum):
-    """Why a node cannot do its job well. `kvstore.replica.health.VERDICTS` says what follows from each."""
+    """Why a node cannot do its job well. `kvstore.replica.leadership.health.VERDICTS` says what follows from each."""
 
     NONE = 0
     LOW_DISK_SPACE = 1

@@ -9,7 +9,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Transfer
 from kvstore.paxos.types import AcceptorId, Ballot
-from kvstore.replica.write_queue import Write
+from kvstore.replica.requests.write_queue import Write
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace

@@ -15,7 +15,7 @@ from kvproto.paxos_pb2 import PeerMessage
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import NODE_ID_MAX, Noop, Slot
-from kvstore.replica.handover import CAUGHT_UP_LAG_SLOTS_MAX
+from kvstore.replica.leadership.handover import CAUGHT_UP_LAG_SLOTS_MAX
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
     AddMember,

@@ -20,7 +20,7 @@ from kvstore.admin.restore import write_backup
 from kvstore.admin.urls import Location
 from kvstore.paxos.types import Configuration, Payload, Value
 from kvstore.peers.snapshot.stream import SnapshotReader, SnapshotWriter, open_frame
-from kvstore.replica.applier import member_set
+from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.limits import StateLimits

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from kvproto.command_pb2 import Origin
 
-from kvstore.replica.cluster_clock import ClusterClock
+from kvstore.replica.requests.cluster_clock import ClusterClock
 
 NOW_S = 2_000_000_000
 YEAR_S = 365 * 86_400

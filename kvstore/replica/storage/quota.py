@@ -17,7 +17,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.write_queue import ProposedBatch
+from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.state.auth import Auth
 from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.put_batch import split_entry

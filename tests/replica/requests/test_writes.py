@@ -12,9 +12,9 @@ from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
 from kvstore.paxos.types import NodeId
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
+from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward
+from kvstore.replica.requests.writes import WritePipeline
 from kvstore.replica.steps import SessionReady
-from kvstore.replica.write_queue import ProposedBatch, ReceivedForward
-from kvstore.replica.writes import WritePipeline
 from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, RetrySessionOpened
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, proposed_batches, put, replica_config, session_put

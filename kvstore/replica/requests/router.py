@@ -13,14 +13,14 @@ from typing import Final
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import AcceptorId, Asker, ReadId, Slot
-from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.leases import LeaseManager
-from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
-from kvstore.replica.log_queue import LogQueue
 from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply, RenewLeases, RenewLeasesReply
-from kvstore.replica.write_queue import ReceivedForward
-from kvstore.replica.writes import Proposals, WritePipeline
+from kvstore.replica.requests.applier import Applier
+from kvstore.replica.requests.leases import LeaseManager
+from kvstore.replica.requests.linearizable_reads import LinearizableReads, RemoteReader
+from kvstore.replica.requests.write_queue import ReceivedForward
+from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.storage.log_queue import LogQueue
 
 _SLOW_LINK_TIMEOUTS: Final = 30  # how many times longer a forward may take on a link that is busy
 

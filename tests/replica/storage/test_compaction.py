@@ -10,9 +10,9 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest, CompactionRequest, DeleteRangeRequest, RangeRequest
 
-from kvstore.replica.compaction import AutoCompactor, CounterSampler, revision_to_compact
 from kvstore.replica.config import RETAIN_ALL, HistoryRetention
-from kvstore.replica.quota import HistoryLimit
+from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler, revision_to_compact
+from kvstore.replica.storage.quota import HistoryLimit
 from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put

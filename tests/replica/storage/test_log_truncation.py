@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.paxos.types import Slot
-from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.steps import TruncateLog
+from kvstore.replica.storage.log_truncation import LogRetention
 from tests.replica.cluster import Cluster, put
 
 

@@ -7,7 +7,7 @@ from kvproto.command_pb2 import DiskAlarm, Entry
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.types import node_id_of
-from kvstore.replica.health import live_verdicts
+from kvstore.replica.leadership.health import live_verdicts
 from kvstore.state.store import Store
 
 

@@ -15,8 +15,8 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, PreVote
 from kvstore.paxos.types import Payload
 from kvstore.replica.config import Overloaded
-from kvstore.replica.leases import Renewals
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
+from kvstore.replica.requests.leases import Renewals
 from kvstore.replica.steps import LeasesRenewed
 from kvstore.state.leases import TICK_MS, lifetime_ms
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, Packet, put, replica_config

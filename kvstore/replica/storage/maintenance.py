@@ -17,10 +17,10 @@ from kvproto.command_pb2 import Entry, ExpireRetrySessions
 from kvproto.etcd.rpc_pb2 import CompactionRequest
 
 from kvstore.paxos.types import Slot
-from kvstore.replica.compaction import AutoCompactor, CounterSampler
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.log_truncation import LogRetention
-from kvstore.replica.quota import Quota
+from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler
+from kvstore.replica.storage.log_truncation import LogRetention
+from kvstore.replica.storage.quota import Quota
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.store import Store
 

@@ -10,7 +10,7 @@ from math import inf
 from typing import Final
 
 from kvstore.replica.config import HistoryRetention
-from kvstore.replica.quota import HistoryLimit, Quota
+from kvstore.replica.storage.quota import HistoryLimit, Quota
 from kvstore.state.store import Store
 
 _STEPS: Final = 8  # history is compacted in steps of this fraction of its age, length or size

@@ -9,12 +9,12 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.messages import Forward
+from kvstore.replica.requests.writes import WritePipeline
 from kvstore.replica.steps import Respond, SessionResults
-from kvstore.replica.writes import WritePipeline
 from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put, replica_config, session_put
-from tests.replica.test_writes import take_forwards
+from tests.replica.requests.test_writes import take_forwards
 
 SESSION = 5
 

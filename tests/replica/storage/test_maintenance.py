@@ -14,10 +14,10 @@ import pytest
 
 from kvstore.acceptor_log.directory import open_state_read_only
 from kvstore.paxos.types import Slot
-from kvstore.replica import maintenance
 from kvstore.replica.config import HistoryRetention
-from kvstore.replica.maintenance import GarbageCollectionScheduler, MaintenanceScheduler
-from kvstore.replica.quota import Quota
+from kvstore.replica.storage import maintenance
+from kvstore.replica.storage.maintenance import GarbageCollectionScheduler, MaintenanceScheduler
+from kvstore.replica.storage.quota import Quota
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.store import Store

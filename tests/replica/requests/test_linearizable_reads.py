@@ -16,8 +16,8 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import Slot
 from kvstore.replica.config import Overloaded
-from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
+from kvstore.replica.requests.linearizable_reads import LinearizableReads
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, put, replica_config
 
 

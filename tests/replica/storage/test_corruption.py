@@ -12,8 +12,8 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, PutResponse
 
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS, DigestTable, corrupt_alarm_entry
 from kvstore.replica.messages import StateDigest
+from kvstore.replica.storage.corruption import CHECK_INTERVAL_SLOTS, DigestTable, corrupt_alarm_entry
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put
@@ -79,7 +79,7 @@ def test_hashes_are_counted_among_the_voters_of_their_slot() -> None:
 
 @pytest.fixture
 def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.replica.corruption.CHECK_INTERVAL_SLOTS", 10)
+    monkeypatch.setattr("kvstore.replica.storage.corruption.CHECK_INTERVAL_SLOTS", 10)
 
 
 def cluster_with_published_members(**limits: object) -> tuple[Cluster, Member, Member, Member]:

@@ -24,12 +24,12 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.leader_requests import LeaderRequests
-from kvstore.replica.log_queue import LogQueue
-from kvstore.replica.quota import Quota
+from kvstore.replica.requests.leader_requests import LeaderRequests
+from kvstore.replica.requests.stopwatch import Stopwatch
+from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
 from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied
-from kvstore.replica.stopwatch import Stopwatch
-from kvstore.replica.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
+from kvstore.replica.storage.log_queue import LogQueue
+from kvstore.replica.storage.quota import Quota
 from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.system.versions import version_in_use

@@ -6,7 +6,7 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.types import AcceptorId
-from kvstore.replica.write_queue import ReceivedForward, Write, WriteQueue
+from kvstore.replica.requests.write_queue import ReceivedForward, Write, WriteQueue
 from tests.replica.cluster import put
 
 

@@ -17,10 +17,10 @@ from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_id_of
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.corruption import CorruptionCheck
 from kvstore.replica.membership.member_state import publish
-from kvstore.replica.reconfiguration import Membership
-from kvstore.replica.writes import Proposals, WritePipeline
+from kvstore.replica.membership.reconfiguration import Membership
+from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.storage.corruption import CorruptionCheck
 from kvstore.state.apply import decode_batch
 from kvstore.state.members import MemberSet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable

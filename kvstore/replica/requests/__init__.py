@@ -1,0 +1,1 @@
+"""How a request reaches the log and gets its answer. Start at `router.py`."""

@@ -20,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from kvstore.replica.leadership.health import judge
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 
 _SYNC_MEAN_MAX_S: Final = 0.05
 _QUOTA_FRACTION_MAX: Final = 0.8

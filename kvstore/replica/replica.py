@@ -37,7 +37,7 @@ from kvstore.paxos.types import AcceptorId, Ballot, Payload, ProposalId, Slot
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leadership.handover import Handover, best_successor
 from kvstore.replica.leadership.health import Health, judge_report
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.messages import (
     ChangeReply,

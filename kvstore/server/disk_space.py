@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import STEPPED_ASIDE
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.server.config import ServerConfig
 from kvstore.server.metrics import NodeState, ServerMetrics
 from kvstore.server.node import Node

@@ -25,7 +25,7 @@ from kvstore.paxos.types import node_id_of
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.health import live_verdicts
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node

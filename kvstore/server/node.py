@@ -45,7 +45,7 @@ from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.thrifty import ThriftySender
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.health import Fitness, HealthStatus, judge
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (

@@ -73,8 +73,8 @@ from kvstore.recovery.replica import (
     reset_log_if_removed,
 )
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import RaiseVersion
-from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable

@@ -15,7 +15,7 @@ from kvstore.acceptor_log.schema import clear_scratch_file
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.snapshot.files import replace_state
 from kvstore.peers.snapshot.send import between_iterations
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.server.node import Node
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 from kvstore.acceptor_log.errors import DiskFull, LogWriteFailed
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.messages import Forward
 from kvstore.server.advertise import publish_member
 from kvstore.server.node import _BACKUPS_MAX, Node

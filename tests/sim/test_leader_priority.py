@@ -4,7 +4,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.effects import Role
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.events import LeadershipChanged
 from tests.sim.helpers import start_world, wait, wait_for_election, write

@@ -4,7 +4,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, PutResponse
 
 from kvstore.paxos.messages import Accept
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.steps import CheckpointState
 from kvstore.sim import World
 from kvstore.sim.events import LogReset, MessageSent

@@ -4,7 +4,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
 
 from kvstore.replica.leadership.health import HealthStatus, Serves
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.events import ProcessStarted

@@ -24,6 +24,7 @@ from kvstore.peers.transport.fields import (
     fields_of,
 )
 from kvstore.peers.transport.wire import MalformedMessage
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import (
     AddMember,
     Change,
@@ -38,7 +39,6 @@ from kvstore.replica.membership.changes import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,

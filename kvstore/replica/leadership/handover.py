@@ -20,7 +20,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.leadership.health import VERDICTS, Fitness, is_joint_quorum, judge, live_verdicts
-from kvstore.replica.membership.member_state import MemberState, publish
+from kvstore.replica.leadership.member_state import MemberState, publish
 
 CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
 _BACKOFF_MAX: Final = 64

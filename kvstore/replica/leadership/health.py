@@ -19,7 +19,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress, MemberReport
 from kvstore.paxos.messages import Heartbeat
 from kvstore.paxos.types import AcceptorId
-from kvstore.replica.membership.member_state import Impairment, MemberState, publish
+from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
 # Durations in election timeouts.
 _SLOW_SYNC_TIMEOUTS: Final = 0.25

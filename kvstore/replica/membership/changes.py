@@ -30,7 +30,7 @@ from kvstore.paxos.types import (
     make_acceptor_id,
     node_id_of,
 )
-from kvstore.replica.membership.member_state import Impairment
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.system.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
 
 MEMBERS_MAX: Final = 32

@@ -32,8 +32,10 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress, MemberReport
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Noop, node_id_of
 from kvstore.replica.config import Overloaded, ReplicaConfig
+from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.leadership.handover import CAUGHT_UP_LAG_SLOTS_MAX
 from kvstore.replica.leadership.health import VERDICTS, judge_report
+from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
     Change,
@@ -49,9 +51,7 @@ from kvstore.replica.membership.changes import (
     format_nodes,
     next_configuration,
 )
-from kvstore.replica.membership.member_state import Impairment, MemberState, publish
 from kvstore.replica.messages import ChangeReply, ChangeRequest
-from kvstore.replica.requests.leader_requests import LeaderRequests
 from kvstore.replica.steps import MembershipResult
 from kvstore.system.versions import version_in_use
 

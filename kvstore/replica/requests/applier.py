@@ -17,7 +17,7 @@ from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_id_of
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.membership.member_state import publish
+from kvstore.replica.leadership.member_state import publish
 from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.replica.storage.corruption import CorruptionCheck

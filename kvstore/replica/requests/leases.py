@@ -20,9 +20,9 @@ from kvproto.command_pb2 import Entry, UpdateLeases
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.config import Overloaded, ReplicaConfig
+from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.applier import Applier
-from kvstore.replica.requests.leader_requests import LeaderRequests
 from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.replica.requests.writes import Proposals
 from kvstore.replica.steps import ClientResponse, LeasesRenewed

@@ -24,7 +24,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.requests.leader_requests import LeaderRequests
+from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.requests.stopwatch import Stopwatch
 from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
 from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied

@@ -21,8 +21,8 @@ from kvstore.peers.snapshot.send import SnapshotSender
 from kvstore.peers.transport.handshake import Channel, Handshake
 from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
 from kvstore.recovery.replica import SnapshotNeeded, load_configurations
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import Change, ChangeOutcome, RefusalReason, reason_node_must_exit
-from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.steps import Step

@@ -27,8 +27,8 @@ from kvstore.peers.transport.host_monitor import HostMonitor, Traffic
 from kvstore.peers.transport.thrifty import ThriftySender
 from kvstore.recovery.replica import missing_records, recover_replica
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import reason_node_must_exit
-from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.steps import (
     AppendLog,

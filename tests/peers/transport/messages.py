@@ -28,6 +28,7 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Noop, Payload, Slot
 from kvstore.peers.transport.codec import PeerMessage
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import (
     AddMember,
     ChangeOutcome,
@@ -41,7 +42,6 @@ from kvstore.replica.membership.changes import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,

@@ -16,6 +16,7 @@ from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import NODE_ID_MAX, Noop, Slot
 from kvstore.replica.leadership.handover import CAUGHT_UP_LAG_SLOTS_MAX
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
     AddMember,
@@ -26,7 +27,6 @@ from kvstore.replica.membership.changes import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.results import Rejection

@@ -3,7 +3,7 @@
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.replica.membership.member_state import Impairment, MemberState, publish
+from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 from tests.paxos.cluster import start_cluster
 from tests.paxos.harness import node
 

@@ -3,10 +3,11 @@
 from dataclasses import dataclass
 
 from kvstore.paxos.types import AcceptorId
-from kvstore.replica.storage.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.state.resumable import WORK_PER_ITERATION
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
+LOG_SLOTS_MAX = 10_000
+LOG_BYTES_MAX = 32 << 20
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
 """Large enough that a full batch of ordinary writes is applied in one event loop iteration."""
 

@@ -19,8 +19,7 @@ from kvstore.callers import MEMORY_BYTES_MAX
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
-from kvstore.replica.config import HistoryRetention
-from kvstore.replica.storage.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.replica.config import LOG_BYTES_MAX, LOG_SLOTS_MAX, HistoryRetention
 from kvstore.server.addresses import DEFAULT_PEER, Address, advertised_urls, default_host, parse_client_urls
 from kvstore.server.logs import LogFormat
 from kvstore.server.peer_list import default_client_port, parse_peers, resolve_peers

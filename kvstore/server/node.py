@@ -42,6 +42,7 @@ from kvstore.paxos.messages import Decided, DecidedEntry, Envelope, Message
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, node_id_of
 from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.handshake import Channel
+from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.peers.transport.thrifty import ThriftySender
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.health import Fitness, HealthStatus, judge
@@ -340,9 +341,13 @@ class Node(ClientRequests):
         """Stream the current state for a backup, or raise `ApiError`."""
         if self._backup_semaphore.locked():
             raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
-        async with self._backup_semaphore, aclosing(self.snapshots.stream()) as chunks:
-            async for chunk in chunks:
-                yield chunk
+        try:
+            async with self._backup_semaphore, aclosing(self.snapshots.stream()) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+        except SnapshotTransferError as error:
+            is_corrupt = self.corruption is not None or self.replica.is_quarantined
+            raise (Quarantined() if is_corrupt else SnapshotFailed(str(error))) from error
 
     def lease_remaining_s(self, lease_id: int) -> int:
         """Return the whole seconds that are left of an existing lease's TTL."""

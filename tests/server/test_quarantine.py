@@ -25,6 +25,7 @@ from kvstore.admin.errors import AdminError
 from kvstore.admin.quorum_loss import salvage
 from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
+from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server import server as server_module
 from kvstore.server.config import Address, ServerConfig
@@ -158,7 +159,7 @@ async def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
 
 async def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
-        with pytest.raises(Quarantined):
+        with pytest.raises(SnapshotTransferError, match="corrupt"):
             async for _chunk in server._started_node().snapshots.stream(pb.SnapshotRequest()):
                 pass
 
@@ -174,8 +175,8 @@ async def test_quarantine_fails_waiting_reads_and_ends_snapshots(config: ServerC
         reads = asyncio.gather(node.wait_for_read_index(), node.keep_alive([LEASE]), return_exceptions=True)
         await asyncio.sleep(0)  # lets both reads start waiting
         node.quarantine(StateCorrupt("its hash differs from the majority's"))
-        for source in (in_progress, node.snapshot()):
-            with pytest.raises(Quarantined):
+        for source, error in ((in_progress, SnapshotTransferError), (node.snapshot(), Quarantined)):
+            with pytest.raises(error, match="corrupt"):
                 async for _chunk in source:
                     pass
         assert [type(result) for result in await reads] == [Quarantined, Quarantined]

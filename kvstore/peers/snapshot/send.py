@@ -17,9 +17,9 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.api.errors import Quarantined, SnapshotFailed
 from kvstore.paxos.types import Slot
 from kvstore.peers.snapshot.stream import FRAME_ROWS_MAX, Frame, FrameKind, SnapshotReader
+from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.replica.replica import Replica
 from kvstore.state.errors import StateCorrupt, StateUnusable
 
@@ -31,6 +31,7 @@ Post: TypeAlias = Callable[[Callable[[float], None]], None]
 RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Calls a function without blocking the event loop, like `asyncio.to_thread`."""
 
+_CORRUPT: Final = "this node's data is corrupt"
 _CHUNK_BYTES: Final = 256 << 10
 _ROOM_DIVISOR: Final = 4
 _GC_PAUSE_S: Final = 10.0  # after the last chunk was taken; long enough for a peer to reconnect and resume
@@ -95,14 +96,13 @@ class SnapshotSender:
         """Yield the current state in chunks of at most 256 KiB, for a peer's `request` or else as a backup.
 
         Raises:
-            Quarantined: If the state is known to be corrupt, or turns out to be.
-            SnapshotFailed: If the state cannot be read, or the receiver was too slow.
+            SnapshotTransferError: If the state is corrupt or cannot be read, or the receiver was too slow.
         """
         replica, store, transfer = self._replica, self._store, object()
         while True:
             await between_iterations(self._post, lambda _now: None)
             if replica.is_quarantined:
-                raise Quarantined
+                raise SnapshotTransferError(_CORRUPT)
             if not store.is_slot_partly_applied:
                 break
         end, allowance_bytes = Slot(store.applied_end), self._room_bytes() // _ROOM_DIVISOR
@@ -124,7 +124,7 @@ class SnapshotSender:
                 async for frame in frames:
                     if request is not None and replica.status().first_slot > end:
                         # The peer keeps the rows that it has, and asks for the rest of a newer snapshot.
-                        raise SnapshotFailed(f"the log no longer continues this snapshot at index {end}")
+                        raise SnapshotTransferError(f"the log no longer continues this snapshot at index {end}")
                     yield frame.header()
                     for start in range(0, len(frame.payload), _CHUNK_BYTES):
                         hold()
@@ -162,12 +162,14 @@ class SnapshotSender:
             yield frame
         except StateCorrupt as error:
             self._on_corruption(error)
-            raise Quarantined from error
+            raise SnapshotTransferError(_CORRUPT) from error
         except (StateUnusable, OSError) as error:
-            raise SnapshotFailed(str(error)) from error
+            raise SnapshotTransferError(str(error)) from error
 
     def _check_still_valid(self, history_version: str) -> None:
         if self._replica.is_quarantined:
-            raise Quarantined
+            raise SnapshotTransferError(_CORRUPT)
         if self._history_version != history_version:
-            raise SnapshotFailed("the transfer was too slow, and this node had to delete compacted history; retry")
+            raise SnapshotTransferError(
+                "the transfer was too slow, and this node had to delete compacted history; retry"
+            )

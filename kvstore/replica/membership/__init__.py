@@ -1,1 +1,5 @@
-"""Who is a member: the rules for the configuration that Paxos replicates, and how a change of it is carried out."""
+"""Who is a member.
+
+- `changes.py` computes the configuration that follows from a change, or refuses it. Start here.
+- `reconfiguration.py` takes a change to the leader, which proposes it once that is safe.
+"""

@@ -1,1 +1,11 @@
-"""How a request reaches the log and gets its answer. Start at `router.py`."""
+"""How a request reaches the log and gets its answer.
+
+- `router.py` sends each request to the leader, or on the leader to Paxos. Start here.
+- `writes.py` tracks a write until it is applied, and proposes batches.
+- `write_queue.py` forms those batches.
+- `applier.py` applies decided slots, which yields the writes' results.
+- `linearizable_reads.py` holds a read until the state is recent enough.
+- `leases.py` renews and expires leases.
+- `stopwatch.py` stamps a batch with the time since the previous one, by which leases age.
+- `cluster_clock.py` stamps it with the Unix time.
+"""

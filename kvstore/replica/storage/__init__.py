@@ -1,1 +1,10 @@
-"""What is kept, and for how long: the log, the history of the keys, and a state that is found to be corrupt."""
+"""What is kept, and for how long.
+
+- `maintenance.py` commits and checkpoints the state, and deletes compacted rows. Start here.
+- `compaction.py` chooses the history of the keys to discard.
+- `log_truncation.py` chooses the slots of the log to discard.
+- `log_queue.py` holds the log's reads and writes while it is being synced.
+- `quota.py` refuses writes that exceed a quota.
+- `disk_alarm.py` refuses writes while the disks are full.
+- `corruption.py` compares the replicas' states.
+"""

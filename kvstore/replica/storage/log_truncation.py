@@ -9,9 +9,6 @@ from typing import NamedTuple
 
 from kvstore.paxos.types import Slot
 
-LOG_SLOTS_MAX = 10_000
-LOG_BYTES_MAX = 32 << 20
-
 _SEGMENTS = 32  # approximate number of segments in a full log
 _PINNED_FACTOR = 16  # the log may exceed its limits by this factor for a peer that is fetching a snapshot
 

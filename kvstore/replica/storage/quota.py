@@ -17,7 +17,6 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.state.auth import Auth
 from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.put_batch import split_entry
@@ -82,11 +81,11 @@ class Quota:
     def is_short_of_collection(self) -> bool:
         """Return whether garbage has used up half of the space that it can take before writes are refused."""
         index, compacted = self._store.key_index, self._store.compacted_revision
-        return index.history_in_database.garbage_bytes(
-            compacted
-        ) > self._database_bytes / 2 or index.history_in_index.garbage_bytes(compacted) > max(
-            self.room().index_bytes, 0
-        )
+        # In the database, garbage is free up to the size of the quota. In the index, it takes from the room at once.
+        if index.history_in_database.garbage_bytes(compacted) > self._database_bytes / 2:
+            return True
+        index_room_bytes = max(self.room().index_bytes, 0)
+        return index.history_in_index.garbage_bytes(compacted) > index_room_bytes
 
     def _smallest_budgets(self) -> tuple[HistoryLimit, HistoryLimit]:
         index, share = self._store.key_index, self._history_share_min
@@ -101,7 +100,7 @@ class Quota:
     def _has_alarm(self) -> bool:
         return any(alarm.alarm == NOSPACE for alarm in self._store.alarms.all())
 
-    def limit(self, batch: CommandBatch, *, unapplied: Collection[ProposedBatch], now: float) -> None:
+    def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
@@ -126,13 +125,13 @@ class Quota:
         if config.raises_quota_alarm and not (can_yield or store.has_garbage):
             batch.quota_room.member_id = node_id_of(config.acceptor_id)
 
-    def _added_bytes(self, unapplied: Collection[ProposedBatch]) -> int:
+    def _added_bytes(self, unapplied: Collection[CommandBatch]) -> int:
         """Estimate what batches will add, leaving out the entries that will be denied (Permission first).
 
         A node that has yet to learn of a revocation still forwards such entries.
         """
         auth, index = self._store.auth, self._store.key_index
-        entries: Iterable[Entry] = (entry for each in unapplied for entry in each.batch.entries)
+        entries: Iterable[Entry] = (entry for each in unapplied for entry in each.entries)
         # A follower can apply a new permission, and accept a write that needs it, before the leader has applied it.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
             entries = _without_denied(entries, auth)
@@ -148,13 +147,12 @@ def _without_denied(entries: Iterable[Entry], auth: Auth) -> Iterator[Entry]:
             yield from _without_denied(split_entry(entry), auth)
 
 
-def _may_change_permissions(proposal: ProposedBatch) -> bool:
-    return any(entry.HasField("auth") and not entry.auth.HasField("store_token") for entry in proposal.batch.entries)
+def _may_change_permissions(batch: CommandBatch) -> bool:
+    return any(entry.HasField("auth") and not entry.auth.HasField("store_token") for entry in batch.entries)
 
 
-def _may_end_alarm(proposal: ProposedBatch) -> bool:
-    entries = proposal.batch.entries
-    return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in entries)
+def _may_end_alarm(batch: CommandBatch) -> bool:
+    return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in batch.entries)
 
 
 def _reject_without_logging_values(batch: CommandBatch) -> None:

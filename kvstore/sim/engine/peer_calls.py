@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from kvstore.acceptor_log.space import DiskSpace
-from kvstore.api.errors import SnapshotFailed
 from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
@@ -129,8 +128,8 @@ class SnapshotConnection:
                             return
                         pending = b""
             await self._send_chunk(pending)
-        except SnapshotFailed as error:
-            reason = error.message
+        except SnapshotTransferError as error:
+            reason = str(error)
         finally:
             self.close(reason)
 

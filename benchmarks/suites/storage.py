@@ -25,6 +25,7 @@ from benchmarks.settings import Settings
 from benchmarks.suites.scaling import sample_idle_cpu
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 
 _TIMEOUT_S: Final = 600.0
 _VACUUM_QUIET_S: Final = 15.0
@@ -180,11 +181,10 @@ def _measure_stamps(harness: Harness) -> Json:
     )
     with closing(open_state(path)) as connection:
         store = Store(connection)
-        store.begin_applying()
         for slot in range(revisions // 10):
             puts = [{"put": {"key": b"%d" % ((10 * slot + n) % 1000), "value": bytes(100)}} for n in range(10)]
             store.apply(slot, CommandBatch(origin={"time_ms": start_ms + slot}, entries=puts))
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
     with closing(open_state(path)) as connection:
         store, lookups_ms = Store(connection), []  # reopened, so that its caches are empty
         for slot in Random(0).sample(range(revisions // 10), 100):

@@ -37,6 +37,7 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 
 MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
@@ -391,12 +392,10 @@ class Archive:
                     is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
                     if is_later or store.revision == revision:
                         break
-                    store.begin_applying()
                     epoch = _apply(store, encoded, epoch, revision)
-                    store.end_applying()
                     while store.collect_garbage(rows_max=_GARBAGE_ROWS):  # as a node does, to need no more room
                         pass
-                store.commit_to_sqlite()
+                store.commit_to_sqlite(NOTHING_UNLOGGED)
                 if store.applied_end == segment.applied_end and store.revision != revision:
                     if store.state_hash != segment.state_hash:
                         names = f"{file.name} on {location.describe(base.name)}"

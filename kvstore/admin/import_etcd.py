@@ -25,7 +25,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.restore import write_backup
-from kvstore.state.auth import INTERNAL_CREDENTIAL, ROOT
+from kvstore.state.auth import ROOT
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import RequestRejected, StateUnusable
 from kvstore.state.leases import TTL_MIN_S, Lease
@@ -126,11 +126,7 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
     if is_enabled:
         commands.append(AuthCommand(enable={}))
     with closing(open_state(state_db)) as connection:
-        store = Store(connection)
-        store.begin_applying()
-        for command in commands:
-            store.auth.apply(command, INTERNAL_CREDENTIAL)
-        store.commit_to_sqlite()
+        Store(connection).import_auth(commands)
     return is_enabled
 
 

@@ -118,7 +118,6 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
     # A configuration whose epoch is not above the current one is a no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
-    store.begin_applying()
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
         if isinstance(value, ClusterConfiguration) and value.epoch > epoch:
@@ -126,7 +125,6 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
         else:
             store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
-    store.end_applying()
     return store.applied_end - first
 
 

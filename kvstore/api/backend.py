@@ -15,8 +15,9 @@ from kvproto.session_pb2 import Leader
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
+from kvstore.state.reader import StoreReader
 from kvstore.state.results import Result
-from kvstore.state.store import Store
+from kvstore.state.store import StoreMaintainer
 
 SessionResultsCallback = Callable[[Sequence[tuple[int, Result]]], None]
 """Receives a session's (sequence, result) pairs, once per loop iteration. The callback must not raise or block."""
@@ -89,7 +90,7 @@ class StateBackend(Protocol):
     """The read-only part of `Backend`, which is all that watch delivery needs."""
 
     @property
-    def store(self) -> Store:
+    def store(self) -> StoreReader:
         """The local state machine. Reads see every applied slot, even before SQLite has committed it."""
 
     def header_fields(self) -> HeaderFields:
@@ -100,6 +101,8 @@ class Backend(StateBackend, Protocol):
     """The node operations that handlers use. Coroutines raise `ApiError`; callers must apply their own deadline."""
 
     limits: NodeLimits
+    store_maintainer: StoreMaintainer
+    """The store, for the few calls that delete rows or depend on its phase."""
     has_caught_up: bool
     """Whether `wait_for_read_index` has succeeded since the node started."""
     cannot_apply: str

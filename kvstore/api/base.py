@@ -31,6 +31,7 @@ from kvstore.state.auth import INTERNAL_CREDENTIAL, AccessDenied
 from kvstore.state.limits import RESPONSE_BYTES_MAX, SMALL_COMMAND_BYTES
 from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.store import Phase
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02
@@ -185,7 +186,7 @@ class Service:
 
     def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._backend = backend
-        self._with_deadline = Deadlines(request_timeout_s, lambda: backend.store.is_slot_partly_applied).wait
+        self._with_deadline = Deadlines(request_timeout_s, lambda: backend.store_maintainer.phase is Phase.IN_SLOT).wait
         self.pacer = ReadPacer()
         self._abandoned: set[asyncio.Task[None]] = set()  # see `leave_window_when_applied`
 
@@ -404,7 +405,7 @@ class Service:
 
     async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""
-        store = self._backend.store
+        store = self._backend.store_maintainer
 
         def try_to_delete_all() -> Resumable[bool]:
             while store.collect_garbage(rows_max=_GC_STEP_ROWS) or (and_vacuum and store.vacuum()):

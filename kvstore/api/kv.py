@@ -351,13 +351,14 @@ class KvService(Service):
         """Wait until the connection has room for the value of `key`, or for the denial."""
         store, account = self._backend.store, context.account
         if not account.can_build_large_response():
-            is_large = store.auth.may_get(context.credential, [key]) and store.value_length(key) > SMALL_COMMAND_BYTES
+            may_get = store.auth.may_get(context.credential, [key])
+            is_large = may_get and store.key_index.value_length(key) > SMALL_COMMAND_BYTES
             await account.wait_until(account.can_build_large_response if is_large else account.can_build_response)
 
     def get_all(
         self, keys: Sequence[bytes], credential: int, *, as_records: bool = False
     ) -> Iterator[tuple[Any, ...] | RequestRejected]:
-        """Yield `Store.get` of each key, or its error. Do not resume after an `await`: permissions may have changed."""
+        """Yield `store.get` of each key, or its error. Do not resume after an `await`: permissions may have changed."""
         store = self._backend.store
         may_get_all = store.auth.may_get(credential, keys)
         for key in keys:

@@ -39,6 +39,7 @@ from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.callers import Holding
 from kvstore.paxos.types import node_id_of
+from kvstore.state.store import Phase
 from kvstore.system.release import RELEASE
 
 ETCD_API_VERSION = "3.6.0"
@@ -214,7 +215,7 @@ class MaintenanceService(Service):
     async def _wait_for_slot_boundary(self) -> None:
         """Wait until no log slot is partly applied. Applying a large one takes several event loop passes."""
         # Check on every pass, because the gap between two slots may last only a single pass.
-        while self._backend.store.is_slot_partly_applied:  # noqa: ASYNC110
+        while self._backend.store_maintainer.phase is Phase.IN_SLOT:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
     async def _catch_up(self, context: Context) -> None:

@@ -36,7 +36,14 @@ from kvstore.acceptor_log.types import RecoveredLog
 from kvstore.before_1_0 import queue_steps
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, LearnRecord, LogWrite, RecoveredState
+from kvstore.paxos.durability import (
+    AcceptedValue,
+    AcceptRecord,
+    EffectiveConfiguration,
+    LearnRecord,
+    LogWrite,
+    RecoveredState,
+)
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, Value, WriteId
 from kvstore.recovery.integrity import check_pages, verify_rows
 from kvstore.replica.config import ReplicaConfig
@@ -44,13 +51,13 @@ from kvstore.replica.leadership.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.requests.stopwatch import Downtime
-from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
+from kvstore.state.reader import StoreReader
 from kvstore.state.store import Store
-from kvstore.state.unlogged import Unlogged
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
 
@@ -305,9 +312,8 @@ def recover_replica(
         if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
             raise SnapshotNeeded("state.db is empty", min_applied_end=Slot(store.applied_end + 1))
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
-        store.begin_applying()  # opens the SQLite transaction
         store.set_configurations(_encode_configurations([first]))
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
     durable = RecoveredState(
         configurations=load_configurations(store),
         promised=recovered.promised,
@@ -315,7 +321,7 @@ def recover_replica(
         first_slot=recovered.first_slot,
         decided_end=Slot(store.applied_end),
     )
-    replica = Replica(
+    return Replica(
         replace(replica_config, acceptor_id=log.acceptor_id, incarnation=identity.incarnation),
         make_paxos(
             replace(
@@ -332,25 +338,18 @@ def recover_replica(
         configurations=durable.configurations,
         latest_configuration=cluster.configuration,
         encode_configurations=_encode_configurations,
+        encode_record=_encode_unlogged,
         log_bytes=log.stats().bytes_on_disk,
         clock=clock,
         downtime=_find_downtime(log, durable, clock) if cluster.configuration.voters == (log.acceptor_id,) else None,
     )
-    store.carry_unlogged(partial(_find_unlogged, replica.log_queue))
-    return replica
 
 
-def _find_unlogged(log_queue: LogQueue, new_slots: range) -> Unlogged:
-    records = log_queue.unsynced_records()
-    encoded = [
-        (slot, _BALLOT.pack(*record.ballot) + encode_value(record.value))
-        for slot, record in records.items()
-        if slot in new_slots
-    ]
-    return Unlogged(min(records, default=new_slots.stop), encoded)
+def _encode_unlogged(record: AcceptRecord | LearnRecord) -> bytes:
+    return _BALLOT.pack(*record.ballot) + encode_value(record.value)
 
 
-def missing_records(log: AcceptorLog, store: Store) -> tuple[LearnRecord, ...]:
+def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, ...]:
     """Return the records that the state has carried and the log lacks. They are learned, as no vote was ever sent."""
     first_slot, _ = log.slot_range
     return tuple(
@@ -373,7 +372,7 @@ def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterCloc
     return None
 
 
-def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
+def load_configurations(store: StoreReader) -> tuple[EffectiveConfiguration, ...]:
     """Return the membership configurations recorded in the state, in slot order."""
     configurations = []
     for from_slot, encoded in store.configurations():

@@ -18,7 +18,7 @@ from kvproto.command_pb2 import Entry, Origin
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord
 from kvstore.paxos.effects import ClusterProgress, DecidedValue, LeadershipChanged, LogRead, Status
 from kvstore.paxos.messages import (
     Accept,
@@ -77,7 +77,7 @@ from kvstore.replica.storage.maintenance import MaintenanceScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.store import Store
+from kvstore.state.store import WRITABLE_PHASES, Phase, Store
 from kvstore.system.versions import version_in_use
 
 
@@ -105,6 +105,7 @@ class Replica:
         configurations: The configurations (member lists) in `store`, each with the slot from which it applies.
         latest_configuration: The newest configuration that is stored with the log.
         encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
+        encode_record: Serializes a record of the log for the store to carry.
         log_bytes: Size of the log at start-up.
         clock: The source of the stamps' times. Without one, they are unknown.
         downtime: Known if this node is the only voter, and was when it last proposed.
@@ -119,6 +120,7 @@ class Replica:
         configurations: tuple[EffectiveConfiguration, ...],
         latest_configuration: ClusterConfiguration,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
+        encode_record: Callable[[AcceptRecord | LearnRecord], bytes],
         log_bytes: int,
         clock: ClusterClock | None,
         downtime: Downtime | None,
@@ -129,13 +131,14 @@ class Replica:
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
         self._responses = self.writes.responses  # of all kinds, for the next `Respond` step
         self._reads = LinearizableReads(config)
-        self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max)
+        self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max, encode_record=encode_record)
         self._checkpointing_since = inf
         quota = Quota(config, store)
         self._maintenance = MaintenanceScheduler(
             config,
             store,
             quota,
+            commit=self.commit_state,
             first_slot=paxos.status().first_slot,
             log_bytes=log_bytes,
             time_ms=lambda: clock.agreed_ms(self.membership.configuration) if clock else None,
@@ -282,6 +285,11 @@ class Replica:
         self._applier.load_configurations(configurations)
         self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
+
+    def commit_state(self) -> None:
+        """Commit the applied slots, with those of their records that the log has not synced. Illegal in a slot."""
+        new_slots = range(self.store.sqlite_committed_end, self.store.applied_end)
+        self.store.commit_to_sqlite(self.log_queue.find_unlogged(new_slots))
 
     def request_checkpoint(self) -> None:
         """Have the store checkpointed as soon as it is between slots. `Store.durable_end` shows when that is done."""
@@ -448,7 +456,7 @@ class Replica:
             self._maintenance.on_leadership_changed(now, has_leader=has_leader, is_leader=self._paxos.is_leader)
             self._check_at = -inf  # at once, because an embedded store may be open only for a moment
             yield ReportLeadership(leadership)
-        if not (self.store.is_slot_partly_applied or self.store.is_checkpointing):
+        if self.store.phase in WRITABLE_PHASES:
             yield from self._maintain(now)
 
     def _maintain(self, now: float) -> Iterator[Step]:
@@ -507,7 +515,7 @@ class Replica:
         return min(
             self._router.next_deadline(),
             self._paxos.next_deadline(),
-            inf if self.store.is_checkpointing else self._next_store_work_at(),
+            inf if self.store.phase is Phase.CHECKPOINTING else self._next_store_work_at(),
             self.membership.next_deadline() if self.membership.has_work else inf,
         )
 

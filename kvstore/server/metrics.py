@@ -29,7 +29,7 @@ from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 from kvstore.system.output import DroppedLines
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE
@@ -192,7 +192,7 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
     }
 
 
-def _store_metrics(store: Store) -> Iterator[Metric]:
+def _store_metrics(store: StoreReader) -> Iterator[Metric]:
     history_bytes = store.key_index.history_in_database.kept_bytes(store.compacted_revision)
     yield from _gauges(
         ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),

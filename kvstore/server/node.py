@@ -65,6 +65,7 @@ from kvstore.replica.steps import (
 )
 from kvstore.server.disk_thread import DiskThread
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.store import Phase, StoreMaintainer
 from kvstore.state.timeline import RUNS_MAX
 from kvstore.system.failpoints import failpoint, with_failpoints
 from kvstore.system.platform import monotonic_clock
@@ -122,6 +123,7 @@ class Node(ClientRequests):
         assert log.cluster_info is not None, "the cluster is not bootstrapped"
         super().__init__(replica)
         self.store = replica.store
+        self.store_maintainer: StoreMaintainer = replica.store
         self.limits = limits
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
@@ -364,7 +366,7 @@ class Node(ClientRequests):
             await between_iterations(self.post, lambda _now: None)
             if self.replica.is_quarantined:
                 raise Quarantined
-            if not store.is_slot_partly_applied:
+            if store.phase is not Phase.IN_SLOT:
                 break
         response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
         response.header.revision, response.time_ms = store.revision, max(self.time_ms(), store.stamps.time_ms)
@@ -449,7 +451,7 @@ class Node(ClientRequests):
         handled_request_count = 0
         while not self._stopping:
             # A slot with expensive commands is applied over several iterations. Let client requests run between them.
-            if store.is_slot_partly_applied and not replica.is_quarantined:
+            if store.phase is Phase.IN_SLOT and not replica.is_quarantined:
                 await asyncio.sleep(_APPLY_PAUSE_S)
                 await yield_to_requests()
             elif not self.has_work:  # otherwise other tasks have just run, and there is no need to yield to them

@@ -93,7 +93,7 @@ from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, describe_restored_backup
-from kvstore.state.store import Store
+from kvstore.state.store import Phase, Store
 from kvstore.system.node_output import READY_MESSAGE
 from kvstore.system.platform import boot_id, monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
@@ -158,7 +158,7 @@ class Server(PeerHandler):
         self._scheduler = Scheduler(
             memory_max=config.client_memory_max_bytes,
             process=process_memory(self._index_bytes) if owns_process else None,
-            is_applying=lambda: self._node is not None and self._node.store.is_slot_partly_applied,
+            is_applying=lambda: self._node is not None and self._node.store.phase is Phase.IN_SLOT,
         )
         self._metrics.register(CallerMetrics(self._scheduler))
         self._frontend = Frontend(
@@ -204,7 +204,7 @@ class Server(PeerHandler):
         self._is_verified = consume_shutdown_marker(log.directory.state)
         connection, store = open_store(log, self._timers, after_crash=not self._is_verified)
         self._cleanup.callback(store.close)
-        self._cleanup.callback(self._commit_state, store)
+        self._cleanup.callback(self._commit_state)
 
         metrics = ServerMetrics(config, self._timers, self.disk_space, lambda: (self._node_state(), self._node))
         self._metrics.register(metrics)
@@ -706,9 +706,10 @@ class Server(PeerHandler):
         is_quarantined = self._node is not None and self._node.corruption is not None
         return not (self._crashing or self.failure.done() or is_quarantined)
 
-    def _commit_state(self, store: Store) -> None:
-        if self._is_stopping_cleanly:
-            store.commit_to_sqlite()
+    def _commit_state(self) -> None:
+        # A stop does not wait for a long slot. The next start applies it again, and the uncommitted ones before it.
+        if self._is_stopping_cleanly and self._node is not None and self._node.store.phase is not Phase.IN_SLOT:
+            self._node.replica.commit_state()
 
     def _close_log(self, log: SqliteAcceptorLog) -> None:
         if self._crashing:

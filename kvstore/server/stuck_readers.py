@@ -17,6 +17,7 @@ from kvstore.peers.snapshot.files import replace_state
 from kvstore.peers.snapshot.send import between_iterations
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.server.node import Node
+from kvstore.state.store import WRITABLE_PHASES
 
 logger = logging.getLogger(__name__)
 
@@ -31,8 +32,11 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
 
     def move_to_copy(_now: float) -> str | None:
         copy = clear_scratch_file(state_db)
+        if node.replica.is_quarantined or store.phase not in WRITABLE_PHASES:
+            return None  # the WAL goes on growing, so the next check tries again
+        node.replica.commit_state()
         try:
-            if node.replica.is_quarantined or not store.copy_if_blocked(copy):
+            if not store.copy_if_blocked(copy):
                 return None
         except sqlite3.Error as error:
             clear_scratch_file(state_db)

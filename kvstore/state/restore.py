@@ -14,8 +14,8 @@ they first connect, so the default bump happens at the first start, in `bump_rev
 import sqlite3
 
 from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
-from kvstore.state.database.schema import clear_installed_snapshot_mark, read_progress, write_progress
-from kvstore.state.database.tables import META, RESPONSES, delete_meta_value, read_meta_value
+from kvstore.state.database.schema import BUMP_PENDING_ROW, clear_installed_snapshot_mark, read_progress, write_progress
+from kvstore.state.database.tables import META, RESPONSES, read_meta_value
 from kvstore.state.leases import restart_leases
 from kvstore.state.members import MEMBER_SET_ROW
 from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX
@@ -23,8 +23,6 @@ from kvstore.state.store import Store
 from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 
 _RESTORED_FROM = "restored_from"
-_BUMP_PENDING = "revision_bump_pending"
-"""The `meta` row that requests the bump. It holds `applied_end`, as of the restore."""
 _FALLBACK_BUMP = 1_000_000_000
 """Added if the time in microseconds does not exceed the backup's revision. The value is from etcd's documentation."""
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
@@ -43,7 +41,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  the table names are constants
     # The `meta` table holds named values. Delete those that belong to the old cluster or to an earlier restore.
     session_tokens = f"{SESSION_TOKEN_ROW_PREFIX}*"
-    for pattern in (session_tokens, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, _BUMP_PENDING):
+    for pattern in (session_tokens, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, BUMP_PENDING_ROW):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)
     # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and
@@ -52,7 +50,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     write_progress(connection, progress._replace(applied_end=applied_end))
     restart_leases(connection, clock_ms=progress.clock_ms)  # their holders may have renewed them after the backup
     if bump_revision_at_start:
-        META.write(connection, [(_BUMP_PENDING, str(applied_end))])
+        META.write(connection, [(BUMP_PENDING_ROW, str(applied_end))])
     clear_installed_snapshot_mark(connection)  # forget whether the old node got its state from a peer's snapshot
     META.write(connection, [(_RESTORED_FROM, origin)])
     connection.execute("COMMIT")
@@ -69,11 +67,9 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
         bootstrap_time_ms: Unix time of cluster bootstrap, equal on all nodes.
     """
     # Bump only if a restore requested it and no slot has been applied since.
-    if read_meta_value(connection, _BUMP_PENDING) != str(store.applied_end):
+    if read_meta_value(connection, BUMP_PENDING_ROW) != str(store.applied_end):
         return
     bootstrap_time_us = bootstrap_time_ms * 1000
-    connection.execute("BEGIN IMMEDIATE")  # committed by `bump_revision_to`
-    delete_meta_value(connection, _BUMP_PENDING)
     store.bump_revision_to(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 
 

@@ -29,6 +29,10 @@ class Unlogged(NamedTuple):
     records: Iterable[tuple[int, bytes]]
 
 
+NOTHING_UNLOGGED: Final = Unlogged(logged_end=0, records=())
+"""For a commit while no replica runs. It adds no record and drops none."""
+
+
 def save_unlogged(connection: sqlite3.Connection, unlogged: Unlogged) -> None:
     """Add the records to the open transaction, and drop those that the log has synced since they were added."""
     connection.execute("DELETE FROM meta WHERE name >= ? AND name < ?", (_PREFIX, _name(unlogged.logged_end)))

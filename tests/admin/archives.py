@@ -19,6 +19,7 @@ from kvstore.admin.urls import Location, StorageRefused, Version, temporary_file
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import put
 
 
@@ -120,9 +121,8 @@ def foreign_backup(slots: int) -> bytes:
     with temporary_file() as path:
         with closing(open_state(state := path.with_name("state.db"))) as connection:
             store = Store(connection)
-            store.begin_applying()
             for slot in range(slots):
                 store.apply(slot, CommandBatch(entries=[Entry(put=put(b"foreign", b"value"))]))
-            store.commit_to_sqlite()
+            store.commit_to_sqlite(NOTHING_UNLOGGED)
         write_backup(state, path)
         return path.read_bytes()

@@ -17,6 +17,7 @@ from kvstore.state.database import schema
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import META
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.fuzzing import mutate
 from tests.state.accounts import enable_auth
 from tests.state.helpers import get, grant, put
@@ -28,9 +29,8 @@ def create_database(path: Path) -> bytes:
     puts = [Entry(put=put(b"key%d" % (i % 20), b"value%d" % i, lease=LEASE_ID if i % 2 else 0)) for i in range(40)]
     with closing(open_state(path)) as connection:
         store = Store(connection)
-        store.begin_applying()
         store.apply(0, CommandBatch(entries=[Entry(lease_grant=grant(LEASE_ID)), *puts, *enable_auth()]))
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
     return path.read_bytes()
 
 

@@ -21,6 +21,7 @@ from kvstore.replica.membership.changes import Change, ChangeOutcome, MemberProg
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 CLUSTER_ID = 0xC1
@@ -51,7 +52,7 @@ class FakeReplica:
 
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")
-        self.store = Store(self._connection)
+        self.store = self.store_maintainer = Store(self._connection)
         self.limits = NodeLimits()
         self.has_caught_up = True
         self.cannot_apply = ""
@@ -203,9 +204,8 @@ class FakeReplica:
         """Apply `entries` as one slot."""
         batch = CommandBatch(version=LATEST_CLUSTER_VERSION)
         batch.entries.extend(entries)
-        self.store.begin_applying()
         results = self.store.apply(self.store.applied_end, batch)
-        self.store.commit_to_sqlite()
+        self.store.commit_to_sqlite(NOTHING_UNLOGGED)
         for callback in list(self.apply_listeners):
             callback()
         return results

@@ -157,7 +157,6 @@ def test_move_leader_requires_leader_and_voting_target(replica):
 
 async def test_hash_waits_for_the_end_of_a_slot(replica):
     store = replica.store
-    store.begin_applying()  # opens the SQLite transaction
     work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a", bytes(100_000))), entry(put(b"b"))))
     while store.revision < 2:  # stop between the two puts
         next(work)

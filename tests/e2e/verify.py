@@ -21,6 +21,7 @@ from kvstore.recovery.replica import missing_records
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.processes import wait_until
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, connect, retry, status_of
@@ -148,12 +149,11 @@ def _replay_hashes(decided: Mapping[int, Value], *, ends: Iterable[int]) -> dict
     with closing(sqlite3.connect(":memory:")) as connection:
         store = Store(connection)
         for end in sorted(ends):
-            store.begin_applying()
             for slot in range(store.applied_end, end):
                 assert slot in decided, f"slot {slot} is applied, and no log has it"
                 value = decided[slot]
                 store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Payload) else None)
-            store.commit_to_sqlite()
+            store.commit_to_sqlite(NOTHING_UNLOGGED)
             hashes[end] = store.state_hash
     return hashes
 

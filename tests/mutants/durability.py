@@ -157,7 +157,7 @@ MUTANTS: Final = (
     Mutant("commits the applied index without the rows", Edit(Store.commit_to_sqlite, "self._rows.flush()", "pass")),
     Mutant(
         "changes the state outside a transaction",
-        Edit(Store.begin_applying, 'self._connection.execute("BEGIN IMMEDIATE")', "pass"),
+        Edit(Store._begin_writing, 'self._connection.execute("BEGIN IMMEDIATE")', "pass"),
         Edit(Store.commit_to_sqlite, 'self._connection.execute("COMMIT")', "pass"),
     ),
     Mutant(
@@ -177,7 +177,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "treats a checkpoint as durable when it starts",
-        Edit(Store.begin_checkpoint, "self.is_checkpointing = True", "self.durable_end = self.applied_end"),
+        Edit(Store.begin_checkpoint, "return self._", "self.durable_end = self.applied_end; return self._"),
         test="tests/sim/test_slow_disks.py::test_log_outlasts_a_checkpoint_that_has_not_ended",
     ),
     # Slow disks
@@ -208,12 +208,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commits the state without the records that are being synced",
-        Edit(LogQueue.unsynced_records, "*self._syncing_records, ", "*(), "),
+        Edit(LogQueue.find_unlogged, "*self._syncing_records, ", "*(), "),
         test=_WHOLE_LOG,
     ),
     Mutant(
         "drops the carried records before the log has synced them",
-        Edit(recovery._find_unlogged, "min(records, default=new_slots.stop)", "new_slots.start"),
+        Edit(LogQueue.find_unlogged, "min(latest, default=new_slots.stop)", "new_slots.start"),
         test=_WHOLE_LOG,
     ),
     Mutant(

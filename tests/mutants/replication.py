@@ -46,7 +46,9 @@ MUTANTS: Final = (
     # Slots whose apply is suspended between iterations
     Mutant(
         "commits a suspended slot to SQLite",
-        Edit(Store.commit_to_sqlite, "if self.is_slot_partly_applied:", "if False:"),
+        Edit(
+            Store.commit_to_sqlite, "phase = self._phase_after(Event.COMMIT)", "phase = self.phase = Phase.UNCOMMITTED"
+        ),
         test="tests/state/test_resumable.py::test_a_half_applied_command_is_never_committed",
     ),
     Mutant(

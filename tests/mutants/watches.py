@@ -61,7 +61,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "resumes a watch across a restore",
-        Edit(Store.is_unchanged_until_compaction, "int(read_meta_value(self._connection, _BUMPED_TO) or 0)", "0"),
+        Edit(Store.is_unchanged_until_compaction, "int(read_meta_value(self._connection, BUMPED_TO_ROW) or 0)", "0"),
         test=f"{_TESTS}::test_watch_from_before_a_restore_is_canceled",
     ),
 )

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.membership.changes import RemoveMember
+from kvstore.state.store import Phase
 from tests.outages.checks import JOIN_S
 from tests.virtual.disk import LOG, STATE
 from tests.virtual.faulty import FaultyCluster
@@ -71,7 +72,7 @@ async def test_voter_that_resumes_with_a_stalled_disk_does_not_pass_for_healthy(
     async with FaultyCluster(tmp_path) as cluster:
         leader, (sick, healthy) = cluster.node(cluster.leader), cluster.followers
         with cluster.stalled(sick, STATE):
-            await until(lambda: cluster.node(sick).store.is_checkpointing)
+            await until(lambda: cluster.node(sick).store.phase is Phase.CHECKPOINTING)
             with cluster.machine(sick).paused():
                 await asyncio.sleep(2)
                 change = asyncio.create_task(leader.change_members(RemoveMember(NodeId(healthy))))

@@ -31,6 +31,7 @@ from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
 
@@ -70,10 +71,9 @@ def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
 
 
 def apply_no_ops(store: Store, count: int) -> None:
-    store.begin_applying()
     for slot in range(count):
         store.apply(slot, None)
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
 
 
 def test_invalid_state_is_rebuilt(log: SqliteAcceptorLog) -> None:

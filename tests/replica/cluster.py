@@ -150,7 +150,7 @@ class Member(Machine):
         return self._disk_events.next_at < inf
 
     def copy_database(self) -> bytes:
-        self.store.commit_to_sqlite()
+        self.replica.commit_state()
         return self.connection.serialize()
 
     def observe(self, step: Step) -> None:

@@ -177,7 +177,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     end = leader.store.applied_end
     lost_slot = Slot(end - 1)
     assert leader.disk.unsynced_write, "its log lacks the last slot"
-    leader.store.commit_to_sqlite()
+    leader.replica.commit_state()
     cluster.crash(leader.node_id)
     cluster.stalled_disks.clear()
     cluster.start(leader.node_id)

@@ -9,6 +9,7 @@ import pytest
 from kvclient import AsyncClient, Unavailable
 from kvclient.errors import FailedPrecondition
 
+from kvstore.state.store import Phase
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.disk import STATE
 from tests.virtual.faulty import FaultyCluster
@@ -25,7 +26,7 @@ async def stalled_state(cluster: VirtualCluster, node_id: int) -> AsyncIterator[
     """Start a checkpoint that ends only after the block."""
     node, held = cluster.node(node_id), []
     thread = node._state_thread
-    await until(lambda: not node.store.is_checkpointing)
+    await until(lambda: node.store.phase is not Phase.CHECKPOINTING)
     thread.submit = lambda *arguments: held.append(arguments)
     node.post(lambda _now: node.replica.request_checkpoint())
     await until(lambda: held)

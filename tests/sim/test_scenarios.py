@@ -140,7 +140,7 @@ def test_restarted_leader_passes_on_slots_that_it_had_not_logged() -> None:
     world.machines[old].disk.next_write_stalls_s = 1000.0  # Later writes queue behind this one.
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
-    world.machines[old].store.commit_to_sqlite()  # so that the applied slots survive the crash
+    world.machines[old].replica.commit_state()  # so that the applied slots survive the crash
     world.crash(old)
     other, lagging = (n for n in world.machine_ids if n != old)
     end = Slot(world.state_checker.applied_end(old))

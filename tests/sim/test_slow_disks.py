@@ -178,7 +178,7 @@ def test_crash_of_all_forces_no_snapshot_although_a_state_was_ahead_of_its_log(r
     for number in range(20):
         write(world, slow.id, b"k", b"%d" % number)
         if number % 8 == 3:  # the records are carried by several commits, the last one included
-            slow.store.commit_to_sqlite()
+            slow.replica.commit_state()
     if is_log_lost:
         slow.disk.lose_unsynced_commits()
     for node in world.machine_ids:

@@ -42,7 +42,7 @@ def start_with_lagging_follower(**settings: object) -> tuple[World, int]:
     write_keys(world, b"first", range(5))
     wait_until_caught_up(world)
     lagging = any_follower(world)
-    world.machines[lagging].store.commit_to_sqlite()
+    world.machines[lagging].replica.commit_state()
     world.crash(lagging)
     write_keys(world, b"old")
     return world, lagging

@@ -22,6 +22,7 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.results import LeasesExpired, Rejection
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
@@ -52,9 +53,8 @@ def batch(*entries: Entry) -> CommandBatch:
 
 def apply_batches(store: Store, *batches: CommandBatch):
     """Apply each batch in its own slot, commit to SQLite once, and return the results of all entries."""
-    store.begin_applying()
     results = [result for value in batches for result in store.apply(store.applied_end, value)]
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     return results
 
 

@@ -25,6 +25,7 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.mvcc import history_table, key_index, keyspace
 from kvstore.state.store import Store
 from kvstore.state.txn import txn_is_readonly
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -190,7 +191,6 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
     """Run the requests on a store and the model, comparing results. Commit after each request whose flag is set."""
     store, model = new_store(), Model(changes=[])
     slots = []
-    store.begin_applying()
     for request, commit in zip([grant(7), *requests], commit_flags, strict=False):
         if isinstance(request, RangeRequest) or (isinstance(request, TxnRequest) and txn_is_readonly(request)):
             assert read_result(store, request) == model.read(request)
@@ -201,10 +201,9 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
             assert to_model_format(result) == model.apply(request)
             assert store.revision == model.revision
         if commit:
-            store.commit_to_sqlite()
+            store.commit_to_sqlite(NOTHING_UNLOGGED)
             after_commit(store)
-            store.begin_applying()
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     return store, model, slots
 
 

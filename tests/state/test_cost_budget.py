@@ -22,6 +22,7 @@ from kvstore.state.mvcc import ranges
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import Rejection
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -249,9 +250,8 @@ def run_and_count_work(store: Store, request):
         command = batch(entry(request, session=session, sequence=1))
         results.extend((yield from store.apply_in_steps(store.applied_end, command)))
 
-    store.begin_applying()
     units = sum(apply())  # each step yields its cost
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     return results[0], units
 
 

@@ -14,14 +14,14 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import batch, crash_and_reopen, delete, get, grant, put, run, txn, verify
 
 
 def increment(store, key: bytes, deltas: list[int], lease: dict[str, int] | None = None, **fields: int):
     request = Increment(key=key, deltas=deltas, lease_if_missing=lease)
-    store.begin_applying()
     (result,) = store.apply(store.applied_end, batch(Entry(increment=request, **fields)))
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     return result
 
 

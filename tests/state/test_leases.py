@@ -131,7 +131,6 @@ def test_leases_survive_reopening(store):
 
 
 def test_crash_discards_uncommitted_grant(store):
-    store.begin_applying()
     store.apply(0, batch(entry(grant(7)), entry(put(b"a", lease=7))))
     store = crash_and_reopen(store)
     assert (store.leases.all(), lease_keys(store, 7), store.leases.count) == ([], [], 0)

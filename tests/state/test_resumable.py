@@ -11,6 +11,7 @@ from kvproto.command_pb2 import UpdateLeases
 from kvproto.etcd.rpc_pb2 import Compare
 
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -79,7 +80,6 @@ def visible_state(store: Store) -> tuple:
 
 
 def apply_command_in_steps(store: Store, command):
-    store.begin_applying()
     return store.apply_in_steps(store.applied_end, batch(entry(command)))
 
 
@@ -105,7 +105,8 @@ def test_a_half_applied_command_is_never_committed():
     while store.key_change_count < change_count + 5:  # until five of the ten keys are deleted
         next(work)
     store.collect_garbage(rows_max=100)
-    store.commit_to_sqlite()
+    with pytest.raises(AssertionError, match="in a slot"):
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
     assert visible_state(crash_and_reopen(store)) == before
 
 

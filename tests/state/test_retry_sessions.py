@@ -16,6 +16,7 @@ from kvproto.status import Code
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, RetrySessionsExpired
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -66,13 +67,12 @@ def test_retry_gets_cached_response_without_reapplying(store, command, retry):
 def test_mutating_a_result_does_not_affect_the_cache(store):
     """This matters because the API writes node-specific values into the header of each result."""
     session = open_session(store)
-    store.begin_applying()
     request = batch(entry(txn(success=[put(b"a")]), session=session, sequence=1))
     (first,) = store.apply(store.applied_end, request)
     first.header.member_id = 42
     (second,) = store.apply(store.applied_end, request)
     second.header.member_id = 43
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     (third,) = apply_batches(store, request)
     assert third.header.member_id == 0
 

@@ -12,6 +12,7 @@ from kvstore.state.resumable import finish
 from kvstore.state.stamps import Stamp
 from kvstore.state.state_hash import EMPTY_DIGEST, StateHash
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.accounts import auth_entry, enable_auth
 from tests.state.helpers import (
     apply_batches,
@@ -122,7 +123,7 @@ def test_lookups_agree_with_a_model_across_compactions(seed: int) -> None:
             assert found == [None, compacted, compacted + 1, store.revision]
             collect_garbage(store)
             if is_collected:  # forget which rows the collector looked up before it deleted them
-                store.commit_to_sqlite()
+                store.commit_to_sqlite(NOTHING_UNLOGGED)
                 store = crash_and_reopen(store)
 
 

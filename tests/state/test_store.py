@@ -20,6 +20,7 @@ from kvstore.state.errors import StateFailed, StateFormatError, StateFull, Unkno
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import MemberPublished
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import (
     apply_batches,
@@ -48,7 +49,6 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     run(store, put(b"a", b"1"), session=session, sequence=1)
     before = observable_state(store)
 
-    store.begin_applying()
     store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenRetrySession())))
     store.apply(3, batch(entry(PublishMember(node_id=1, name="one")), entry(put(b"b"))))
     store.set_configurations([(4, CONFIGURATION)])  # (first slot, encoded membership)
@@ -65,14 +65,7 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     assert (store.applied_end, store.revision, store.range(get(b"a")).kvs[0].value) == (3, 3, b"2")
 
 
-def test_apply_enforces_slot_and_call_order(store):
-    with pytest.raises(AssertionError, match="before begin_applying"):
-        store.apply(0, None)
-    with pytest.raises(AssertionError, match="before begin_applying"):
-        store.end_applying()
-    store.begin_applying()
-    with pytest.raises(AssertionError, match="twice"):
-        store.begin_applying()
+def test_apply_enforces_slot_order(store):
     assert store.apply(0, None) == []
     for slot in (0, 2):
         with pytest.raises(AssertionError, match=f"slot {slot} applied out of order"):
@@ -80,7 +73,7 @@ def test_apply_enforces_slot_and_call_order(store):
     with pytest.raises(AssertionError, match="two values"):
         store.apply(1, batch(), configuration=CONFIGURATION)
     assert store.apply(1, None, configuration=CONFIGURATION) == []
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     assert (store.applied_end, store.revision) == (2, 1)
 
 
@@ -91,9 +84,8 @@ def test_committed_state_survives_reopening(tmp_path):
     one = PublishMember(node_id=1, name="one")
     assert run(store, two) == MemberPublished(node_id=2)
     apply_batches(store, batch(entry(one), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2"))))
-    store.begin_applying()
     store.set_configurations([(40, b"later"), (8, b"now")])  # (first slot, encoded membership)
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     before = observable_state(store)
     connection.close()
 
@@ -102,9 +94,8 @@ def test_committed_state_survives_reopening(tmp_path):
     assert observable_state(reopened) == before
     assert reopened.members.all() == [one, two]
     assert reopened.configurations() == [(8, b"now"), (40, b"later")]
-    reopened.begin_applying()
     reopened.set_configurations([(40, b"later")])
-    reopened.commit_to_sqlite()
+    reopened.commit_to_sqlite(NOTHING_UNLOGGED)
     assert reopened.configurations() == [(40, b"later")]
     run(reopened, PublishMember(node_id=2, name="renamed"))
     assert [member.name for member in reopened.members.all()] == ["one", "renamed"]
@@ -134,9 +125,8 @@ def test_different_histories_have_different_state_hashes():
         apply_batches(store, *history)
         digests.append(store.state_hash)
     configured = new_store()
-    configured.begin_applying()
     configured.apply(0, None, configuration=CONFIGURATION)
-    configured.commit_to_sqlite()
+    configured.commit_to_sqlite(NOTHING_UNLOGGED)
     digests.append(configured.state_hash)
     assert len({*digests}) == len(digests)
     assert {len(digest) for digest in digests} == {16}
@@ -201,10 +191,9 @@ def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     connection.execute(f"PRAGMA max_page_count = {store.size_bytes() // PAGE_BYTES + 2}")
-    store.begin_applying()
     store.apply(0, batch(entry(put(b"a", bytes(100_000)))))
     with pytest.raises(StateFull):
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     assert (store.applied_end, store.revision) == (0, 1)
@@ -220,23 +209,19 @@ def test_applied_slots_share_one_sqlite_transaction_until_it_is_committed(tmp_pa
     store = Store(connection)
     run(store, put(b"a", b"1"))
     for value in (b"2", b"3"):
-        store.begin_applying()
         store.apply(store.applied_end, batch(entry(put(b"a", value)), entry(put(value))))
-        store.end_applying()
     assert (store.applied_end, store.sqlite_committed_end, store.changes_since_sqlite_commit) == (3, 1, 4)
     assert store.range(get(b"a")).kvs[0].value == b"3"
     assert store.range(get(b"\0", b"\0")).count == 3
     other = sqlite3.connect(tmp_path / "state.db")
     assert other.execute("SELECT applied_end FROM progress").fetchone() == (1,)
     assert other.execute("SELECT count(*) FROM revisions").fetchone() == (1,)
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     assert (store.sqlite_committed_end, store.changes_since_sqlite_commit) == (3, 0)
     assert other.execute("SELECT applied_end FROM progress").fetchone() == (3,)
     other.close()
     committed_hash = store.state_hash
-    store.begin_applying()
     store.apply(3, batch(entry(put(b"a", b"4"))))
-    store.end_applying()
     store.close()  # discards the open transaction
     store = Store(open_state(tmp_path / "state.db"))
     assert (store.applied_end, store.state_hash, store.range(get(b"a")).kvs[0].value) == (3, committed_hash, b"3")

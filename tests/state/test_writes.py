@@ -211,7 +211,6 @@ def test_rejection_does_not_affect_rest_of_batch(store):
 
 def test_unknown_command_stops_the_replica(store):
     """Skipping a command that newer replicas execute would make the states diverge."""
-    store.begin_applying()
     with pytest.raises(UnknownCommand, match="slot 0"):
         store.apply(0, batch(Entry()))
     store = crash_and_reopen(store)

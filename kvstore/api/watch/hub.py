@@ -50,8 +50,8 @@ from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.permissions import KeySet
+from kvstore.state.reader import StoreReader
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
-from kvstore.state.store import Store
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
@@ -582,7 +582,7 @@ class WatchHub:
     # Called by streams
 
     @property
-    def store(self) -> Store:
+    def store(self) -> StoreReader:
         """The local state machine."""
         return self._backend.store
 

@@ -11,7 +11,7 @@ from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId
 from kvstore.peers.transport.handshake import Channel, Handshake, HandshakeContext, HandshakeRejection, verify_handshake
 from kvstore.replica.requests.cluster_clock import ClusterClock
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 from kvstore.state.timeline import Run, TimelineTail
 
 
@@ -30,7 +30,7 @@ class LogHandshaker:
     def __init__(
         self,
         log: AcceptorLog,
-        store: Store | None = None,
+        store: StoreReader | None = None,
         *,
         start_id: int = 0,
         address: str = "",

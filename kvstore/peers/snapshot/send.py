@@ -22,6 +22,7 @@ from kvstore.peers.snapshot.stream import FRAME_ROWS_MAX, Frame, FrameKind, Snap
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.replica.replica import Replica
 from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.store import Phase, StoreMaintainer
 
 T = TypeVar("T")
 
@@ -83,7 +84,7 @@ class SnapshotSender:
         frame_rows_max: int = FRAME_ROWS_MAX,
     ) -> None:
         self._replica = replica
-        self._store = replica.store
+        self._store: StoreMaintainer = replica.store
         self._name = name
         self._connect = connect
         self._room_bytes = room_bytes
@@ -103,7 +104,7 @@ class SnapshotSender:
             await between_iterations(self._post, lambda _now: None)
             if replica.is_quarantined:
                 raise SnapshotTransferError(_CORRUPT)
-            if not store.is_slot_partly_applied:
+            if store.phase is not Phase.IN_SLOT:
                 break
         end, allowance_bytes = Slot(store.applied_end), self._room_bytes() // _ROOM_DIVISOR
         size_bytes_max = store.size_in_use_bytes() + allowance_bytes
@@ -142,6 +143,7 @@ class SnapshotSender:
         version = self._history_version
         first_row = request.first_row if request is not None and request.history_version == version else 0
         try:
+            self._replica.commit_state()
             reader = SnapshotReader(
                 self._store,
                 self._connect,

@@ -31,7 +31,7 @@ from kvstore.state.errors import StateCorrupt, translate_open_error
 from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import check_row_count, check_rows, expected_row_count
 from kvstore.state.mvcc.key_index import KeyIndex, KeyIndexLoader
-from kvstore.state.store import Store
+from kvstore.state.store import Phase, StoreMaintainer
 from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
@@ -88,7 +88,7 @@ class Summary(NamedTuple):
 
 
 class SnapshotReader:
-    """Reads a snapshot of `store`, which must be between two slots, and verifies everything that it returns.
+    """Reads a snapshot of `store`, which must have committed everything, and verifies everything that it returns.
 
     The caller must discard the snapshot if `store.history_version` changes before the end.
 
@@ -102,15 +102,14 @@ class SnapshotReader:
 
     def __init__(
         self,
-        store: Store,
+        store: StoreMaintainer,
         connect: Callable[[], sqlite3.Connection],
         *,
         history_version: str = "",
         first_row: int = 0,
         frame_rows_max: int = FRAME_ROWS_MAX,
     ) -> None:
-        assert not store.is_slot_partly_applied, "only whole slots can be committed"
-        store.commit_to_sqlite()
+        assert store.phase in (Phase.COMMITTED, Phase.CHECKPOINTING), f"the store is {store.phase}"
         self.summary = Summary(
             applied_end=store.applied_end,
             revision=store.revision,

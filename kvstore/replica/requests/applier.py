@@ -24,7 +24,7 @@ from kvstore.replica.storage.corruption import CorruptionCheck
 from kvstore.state.apply import decode_batch
 from kvstore.state.members import MemberSet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
-from kvstore.state.store import Store
+from kvstore.state.store import Phase, StoreApplier
 
 _SLOT_OVERHEAD_BYTES: Final = 1024
 """Approximate memory of a queued slot apart from its commands."""
@@ -51,7 +51,7 @@ class Applier:
     def __init__(
         self,
         paxos: Paxos,
-        store: Store,
+        store: StoreApplier,
         writes: WritePipeline,
         proposals: Proposals,
         corruption_check: CorruptionCheck,
@@ -135,15 +135,13 @@ class Applier:
         Raises:
             StateCorrupt: If the database is corrupt or differs from that of a majority.
         """
-        if self._store.is_checkpointing:
+        if self._store.phase is Phase.CHECKPOINTING:
             self._scan_new_backlog_slots()
             return 0
         budget = self._config.apply_work_max
         size_bytes = 0
         resumed, self._suspended = self._suspended, None
-        if resumed is None:
-            self._store.begin_applying()
-        else:
+        if resumed is not None:
             # A slot that spans iterations gets a smaller budget. This keeps the iterations short, which matters
             # because a lease renewal takes several iterations to be answered.
             budget = min(budget, WORK_PER_ITERATION)
@@ -160,8 +158,6 @@ class Applier:
                 # SQLite can commit only between slots. Stop after finishing a resumed slot: otherwise every iteration
                 # might end in the middle of a slot, and nothing would be committed.
                 budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_WORK_UNIT
-        if self._suspended is None:
-            self._store.end_applying()
         self._scan_new_backlog_slots()
         return size_bytes
 

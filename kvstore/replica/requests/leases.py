@@ -27,7 +27,7 @@ from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.replica.requests.writes import Proposals
 from kvstore.replica.steps import ClientResponse, LeasesRenewed
 from kvstore.state.leases import TICK_MS
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
 _RENEWALS_MAX: Final = 4096  # per message; a batch takes no further message once it has this many
@@ -139,7 +139,7 @@ class LeaseManager:
         self,
         config: ReplicaConfig,
         paxos: Paxos,
-        store: Store,
+        store: StoreReader,
         *,
         proposals: Proposals,
         applier: Applier,

@@ -9,7 +9,7 @@ from kvproto.command_pb2 import Origin
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Payload
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 
 _LATE_MAX_MS: Final = 600
 """Until another slot is decided, batches advance the clock by at most a tick and this, all together.
@@ -37,7 +37,7 @@ class Stopwatch:
         started_ms: The local time of the last restart, or -inf if this process has seen no batch.
     """
 
-    def __init__(self, paxos: Paxos, store: Store, downtime: Downtime | None) -> None:
+    def __init__(self, paxos: Paxos, store: StoreReader, downtime: Downtime | None) -> None:
         self._paxos = paxos
         self._store = store
         self.downtime = downtime

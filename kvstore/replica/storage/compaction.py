@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.replica.config import HistoryRetention
 from kvstore.replica.storage.quota import HistoryLimit, Quota
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 
 _STEPS: Final = 8  # history is compacted in steps of this fraction of its age, length or size
 _REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
@@ -77,7 +77,7 @@ class AutoCompactor:
         early_count: The compactions that it has chosen for the sake of a budget.
     """
 
-    def __init__(self, retention: HistoryRetention, store: Store, quota: Quota) -> None:
+    def __init__(self, retention: HistoryRetention, store: StoreReader, quota: Quota) -> None:
         self._retention = retention
         self._store = store
         self._quota = quota

@@ -21,7 +21,7 @@ from kvstore.paxos.types import AcceptorId, Slot, node_id_of
 from kvstore.replica.messages import StateDigest
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 
 CHECK_INTERVAL_SLOTS = 1000
 _RETAINED_CHECKS_MAX = 8
@@ -102,7 +102,7 @@ class CorruptionCheck:
     def __init__(
         self,
         acceptor_id: AcceptorId,
-        store: Store,
+        store: StoreReader,
         *,
         send: Callable[[AcceptorId, StateDigest], None],
         write: Callable[[Entry], None],

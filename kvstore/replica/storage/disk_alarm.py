@@ -8,13 +8,13 @@ from kvproto.command_pb2 import DiskAlarm, Entry
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.leadership.health import live_verdicts
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 
 
 class DiskAlarmProposer:
     """Uses `submit` to raise the alarm while no quorum of live voters has room, and to end it once one has."""
 
-    def __init__(self, paxos: Paxos, store: Store, *, submit: Callable[[Entry], None]) -> None:
+    def __init__(self, paxos: Paxos, store: StoreReader, *, submit: Callable[[Entry], None]) -> None:
         self._paxos = paxos
         self._store = store
         self._submit = submit

@@ -5,7 +5,7 @@ The node goes on deciding and applying slots with its peers' votes, so a stalled
 and votes, until the queue is full. `kvstore.state.unlogged` says how the applied slots survive a crash meanwhile.
 """
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from math import inf
 from typing import Final
 
@@ -15,6 +15,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
 from kvstore.paxos.types import Slot, WriteId
 from kvstore.replica.steps import AppendLog, MembershipChanged, ReadLog, Step, SyncLog, TruncateLog
+from kvstore.state.unlogged import Unlogged
 
 _RECORD_OVERHEAD_BYTES: Final = 1024
 """Approximate memory of a record apart from its value, with the messages that wait for it."""
@@ -23,12 +24,18 @@ _RECORD_OVERHEAD_BYTES: Final = 1024
 class LogQueue:
     """Collects appends, reads, a truncation and a new configuration, and releases them between syncs.
 
+    Args:
+        encode_record: Serializes a record for `find_unlogged`.
+
     Attributes:
         syncing_since: When the sync in progress began, or inf if there is none.
     """
 
-    def __init__(self, paxos: Paxos, *, bytes_max: int) -> None:
+    def __init__(
+        self, paxos: Paxos, *, bytes_max: int, encode_record: Callable[[AcceptRecord | LearnRecord], bytes]
+    ) -> None:
         self._paxos = paxos
+        self._encode_record = encode_record
         self._bytes_max = bytes_max
         self._records: list[Record] = []
         self._records_bytes = 0
@@ -55,10 +62,12 @@ class LogQueue:
         """Forget the read of `reader`, if it is still queued."""
         self._reads.pop(reader, None)
 
-    def unsynced_records(self) -> dict[Slot, AcceptRecord | LearnRecord]:
-        """Return the latest record of each slot that has one which is not on disk yet."""
+    def find_unlogged(self, new_slots: range) -> Unlogged:
+        """Return what a commit of `new_slots` must carry: the latest record of each, unless that is on disk."""
         records = (*self._syncing_records, *self._records)
-        return {record.slot: record for record in records if not isinstance(record, PromiseRecord)}
+        latest = {record.slot: record for record in records if not isinstance(record, PromiseRecord)}
+        encoded = [(slot, self._encode_record(record)) for slot, record in latest.items() if slot in new_slots]
+        return Unlogged(min(latest, default=new_slots.stop), encoded)
 
     def truncate(self, first_slot: Slot) -> None:
         """Queue the deletion of the slots below `first_slot`, which a durable state must contain."""

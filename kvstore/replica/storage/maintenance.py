@@ -22,7 +22,7 @@ from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler
 from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.auth import INTERNAL_CREDENTIAL
-from kvstore.state.store import Store
+from kvstore.state.store import StoreMaintainer
 
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
@@ -42,7 +42,7 @@ class GarbageCollectionScheduler:
     `_GC_CHECKPOINT_S`, and after each checkpoint leaves the disk to clients for twice as long as that took.
     """
 
-    def __init__(self, store: Store, quota: Quota) -> None:
+    def __init__(self, store: StoreMaintainer, quota: Quota) -> None:
         self._store = store
         self._quota = quota
         self._compacted_revision = store.compacted_revision  # as of the previous step
@@ -93,7 +93,7 @@ class GarbageCollectionScheduler:
 class MaintenanceScheduler:
     """Runs the maintenance tasks. `first_slot` and `log_bytes` describe the log at start-up.
 
-    `time_ms` returns the cluster's Unix time, or None while that is unknown.
+    `commit` is `Replica.commit_state`. `time_ms` returns the cluster's Unix time, or None while that is unknown.
 
     What several iterations of the node's loop have applied is committed in one SQLite transaction. The log is the
     durable copy, and slots lost in a crash are applied again. Committing every iteration would only add latency and
@@ -108,13 +108,15 @@ class MaintenanceScheduler:
     def __init__(
         self,
         config: ReplicaConfig,
-        store: Store,
+        store: StoreMaintainer,
         quota: Quota,
         *,
+        commit: Callable[[], None],
         first_slot: Slot,
         log_bytes: int,
         time_ms: Callable[[], int | None] = lambda: None,
     ) -> None:
+        self._commit = commit
         self._time_ms = time_ms
         self._has_recalled = False
         self.log_retention = LogRetention(
@@ -192,19 +194,20 @@ class MaintenanceScheduler:
         return target
 
     def run_due(self, now: float) -> None:
-        """Run the due tasks. Never call during a checkpoint, or while a slot is partly applied."""
+        """Run the due tasks. Call this only in the store's `WRITABLE_PHASES`."""
         has_collected = self._collector.run_due(now, is_leader=self._is_leader)
         if now >= self._commit_at:
-            self._store.commit_to_sqlite()
+            self._commit()
             self._commit_at, self._uncommitted_bytes = inf, 0
         if has_collected or self._store.is_checkpoint_due():
             self.needs_checkpoint = True
         self.due_at = min(self._collector.next_deadline, self._commit_at)
 
     def begin_checkpoint(self) -> Callable[[], None]:
-        """Commit, and return the job of `Store.begin_checkpoint`."""
+        """Commit, and return the job of `StoreMaintainer.begin_checkpoint`."""
         self.needs_checkpoint = False
         self._commit_at, self._uncommitted_bytes = inf, 0
+        self._commit()
         return self._store.begin_checkpoint()
 
     def end_checkpoint(self, now: float, *, duration_s: float) -> None:

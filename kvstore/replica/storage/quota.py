@@ -20,8 +20,8 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.state.auth import Auth
 from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.put_batch import split_entry
+from kvstore.state.reader import StoreReader
 from kvstore.state.space import added_bytes, drop_values
-from kvstore.state.store import Store
 
 # With this much room, batches carry no limit and the database is measured only now and then, which saves time.
 _AMPLE_ROOM_BYTES: Final = 256 << 20
@@ -50,7 +50,7 @@ class Quota:
         history_bytes_min: The smallest budget that the history can get; infinite if it has none.
     """
 
-    def __init__(self, config: ReplicaConfig, store: Store) -> None:
+    def __init__(self, config: ReplicaConfig, store: StoreReader) -> None:
         self._config = config
         self._store = store
         self._database_bytes, self._index_bytes = config.quota_bytes or inf, config.index_quota_bytes or inf

@@ -72,7 +72,7 @@ class ScriptedCluster:
     def start_trace(self, note: str) -> None:
         """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
         for machine_id in self.world.up_nodes:
-            self.world.machines[machine_id].store.commit_to_sqlite()
+            self.world.machines[machine_id].replica.commit_state()
         self._setup_slots = self.world.consensus_checker.decided_end  # the number of slots decided so far
         self._in_setup = False
         self.recording.reset_timeline()

@@ -15,6 +15,7 @@ from kvstore.state.members import MemberSet
 from kvstore.state.results import Result
 from kvstore.state.resumable import Resumable
 from kvstore.state.store import Store
+from kvstore.state.unlogged import Unlogged
 
 
 class InstrumentedPaxos(Paxos):
@@ -79,13 +80,11 @@ class InstrumentedStore(Store):
         *,
         after_slot: Callable[[], None],
         on_apply: Callable[[Slot, CommandBatch | None, list[Result]], None],
-        on_iteration_end: Callable[[int, bytes], None],
         on_state_commit: Callable[[int, bytes], None],
     ) -> None:
         self._file = file
         self._after_slot = after_slot
         self._on_apply = on_apply
-        self._on_iteration_end = on_iteration_end
         self._on_state_commit = on_state_commit
         super().__init__(file.connection, limits)
 
@@ -115,15 +114,8 @@ class InstrumentedStore(Store):
     def _checkpoint_job(self) -> Callable[[], None]:
         return self._file.on_checkpoint
 
-    def end_applying(self) -> None:
-        """Report the first unapplied slot and the state hash at the end of an iteration of the node's main loop."""
-        super().end_applying()
-        self._on_iteration_end(self.applied_end, self.state_hash)
-
-    def commit_to_sqlite(self) -> None:
-        """Commit to SQLite. Then, unless a slot is partly applied, report `applied_end` and the state hash."""
-        super().commit_to_sqlite()
-        if self.is_slot_partly_applied:
-            return
+    def commit_to_sqlite(self, unlogged: Unlogged) -> None:
+        """Commit to SQLite, and report `applied_end` and the state hash."""
+        super().commit_to_sqlite(unlogged)
         self._on_state_commit(self.applied_end, self.state_hash)
         self._file.on_state_commit()  # may simulate a background checkpoint

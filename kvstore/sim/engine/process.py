@@ -65,6 +65,7 @@ from kvstore.sim.events import (
     Trace,
 )
 from kvstore.state.limits import StateLimits
+from kvstore.state.store import Phase
 
 _WAKE_DELAY_S: Final = 1e-4
 _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before its deadline
@@ -171,7 +172,6 @@ class SimulatedProcess:
             settings.limits,
             after_slot=lambda: self._hit_failpoint("apply.middle"),
             on_apply=partial(machine.state_checker.on_apply, machine.id, acceptor_id=self._acceptor_id),
-            on_iteration_end=self._on_slots_applied,
             on_state_commit=partial(machine.state_checker.on_state_commit, machine.id),
         )
         self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
@@ -360,11 +360,13 @@ class SimulatedProcess:
         self.node.begin_iteration()
         self.replica.health.set_impairment(Impairment.LOW_DISK_SPACE, self._disk.space.check())
         for step in self.replica.run_loop_iteration(now):
+            self._report_applied_slots()
             self._compare_timelines_if_due()
             if not self._machine.intercept(step):
                 self._perform(step)
             if self._ended:
                 raise _Killed
+        self._report_applied_slots()
         self._compare_timelines_if_due()
         if self._thrifty and now >= self._thrifty.deadline:
             self._send(())  # There are no new messages, but delayed ones are due.
@@ -473,9 +475,11 @@ class SimulatedProcess:
         self._consensus.on_read_index_requested(self._acceptor_id, read_id, asker)
         self._state_checker.on_read_index_requested(self._machine.id, read_id)
 
-    def _on_slots_applied(self, applied_end: int, state_hash: bytes) -> None:
+    def _report_applied_slots(self) -> None:
+        start, end = self._traced_applied_end, Slot(self.store.applied_end)
+        if start == end or self.store.phase is Phase.IN_SLOT or self.replica.is_quarantined:
+            return
+        self._traced_applied_end, state_hash = end, self.store.state_hash
         # All nodes that have applied the same slots must have the same hash.
-        self._state_checker.compare_state_hash(self._machine.id, applied_end=applied_end, state_hash=state_hash)
-        start, self._traced_applied_end = self._traced_applied_end, Slot(applied_end)
-        if start < applied_end:
-            self._trace.emit(SlotsApplied(self._scheduler.now, self._machine.id, start, Slot(applied_end), state_hash))
+        self._state_checker.compare_state_hash(self._machine.id, applied_end=end, state_hash=state_hash)
+        self._trace.emit(SlotsApplied(self._scheduler.now, self._machine.id, start, end, state_hash))

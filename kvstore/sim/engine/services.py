@@ -29,6 +29,7 @@ from kvstore.state.auth import ANONYMOUS
 from kvstore.state.errors import RequestRejected
 from kvstore.state.put_batch import split_result
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
+from kvstore.state.store import StoreMaintainer
 
 T = TypeVar("T")
 
@@ -49,6 +50,7 @@ class SimulatedNode(ClientRequests):
     ) -> None:
         super().__init__(replica)
         self.store = replica.store
+        self.store_maintainer: StoreMaintainer = replica.store
         self.limits = NodeLimits()
         self._machine_id = machine_id
         self._checker = checker

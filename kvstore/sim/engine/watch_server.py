@@ -6,13 +6,13 @@ from kvstore.api.backend import HeaderFields
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.hub import WatchHub
 from kvstore.sim.events import MachineId
-from kvstore.state.store import Store
+from kvstore.state.reader import StoreReader
 
 
 class WatchServer:
     """Runs one process's `WatchHub`, which sends the store's events to all watch streams."""
 
-    def __init__(self, machine_id: MachineId, store: Store, rng: Random) -> None:
+    def __init__(self, machine_id: MachineId, store: StoreReader, rng: Random) -> None:
         self.store = store
         self._machine_id = machine_id
         # Buffer sizes and work per call are often tiny, so that short runs reach these limits.

@@ -44,6 +44,12 @@ FORMAT_VERSION: Final = 11
 _COLUMN_TYPES: Final = {int: "INTEGER", str: "TEXT", bytes: "BLOB"}
 _PROGRESS_ID = 0
 _INSTALLED_END = "installed_snapshot_end"  # the `meta` row with the `applied_end` of the last snapshot from a peer
+BUMP_PENDING_ROW: Final = "revision_bump_pending"
+"""The `meta` row by which a restore requests a bump of the revision. It holds `applied_end`, as of the restore."""
+BUMPED_TO_ROW: Final = "revision_bumped_to"
+"""The `meta` row that holds the first revision after a restore."""
+GC_RESUME_ROW: Final = "gc_resume_row"
+"""The `meta` row at which garbage collection goes on. Without it, short runs would never finish a long pass."""
 
 
 class Progress(NamedTuple):

@@ -25,6 +25,7 @@ from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import collect_garbage, compact, delete, get, grant, put, revoke, run_in_one_slot
 
 ALL_KEYS = get(b"\0", b"\0")
@@ -43,7 +44,7 @@ def store(path: Path) -> Iterator[Store]:
         run_in_one_slot(store, grant(7), grant(-8), *(put(b"%d" % n, b"old", lease=(7, -8)[n % 2]) for n in range(20)))
         run_in_one_slot(store, *(put(b"%d" % n, b"value") for n in range(10)), delete(b"3"), compact(25), revoke(-8))
         collect_garbage(store)
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
         yield store
 
 
@@ -77,10 +78,9 @@ def contents(store: Store) -> tuple[object, ...]:
 
 
 def put_large_values(store: Store, count: int, value_bytes: int = 1 << 20) -> None:
-    store.begin_applying()
     entries = [Entry(put=put(b"large/%d" % n, bytes(value_bytes))) for n in range(count)]
     store.apply(store.applied_end, CommandBatch(entries=entries))
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
 
 
 def test_snapshot_is_the_state_at_its_start_whatever_is_written_meanwhile(store: Store, path: Path) -> None:
@@ -88,7 +88,7 @@ def test_snapshot_is_the_state_at_its_start_whatever_is_written_meanwhile(store:
 
     def write() -> None:
         run_in_one_slot(store, put(b"1", b"later"), delete(b"5"), grant(100 + store.applied_end))
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
 
     stream, decoder = encode(read_frames(store, path, write)), FrameDecoder()
     frames = [frame for start in range(0, len(stream), 999) for frame in decoder.feed(stream[start : start + 999])]

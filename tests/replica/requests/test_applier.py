@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
+from kvstore.state.store import Phase
 from tests.replica.cluster import Cluster, Member
 from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
@@ -70,7 +71,7 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
 def test_renewal_waits_for_a_decided_revoke() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.writes.add(entry(revoke(BULK_LEASE)))
-    iterate_until(cluster, lambda: leader.store.is_slot_partly_applied)
+    iterate_until(cluster, lambda: leader.store.phase is Phase.IN_SLOT)
     assert renew(cluster, follower, BULK_LEASE) == NOT_FOUND
 
 
@@ -79,7 +80,7 @@ def test_renewal_waits_for_a_decided_grant() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.writes.add(entry(delete(b"k", b"l")))
     leader.replica.writes.add(entry(grant(NEW_LEASE, 30)))
-    iterate_until(cluster, lambda: leader.store.is_slot_partly_applied)
+    iterate_until(cluster, lambda: leader.store.phase is Phase.IN_SLOT)
     assert renew(cluster, follower, NEW_LEASE) == 30
 
 
@@ -100,7 +101,7 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     iterate_until(cluster, lambda: all(member.store.key_change_count > KEYS + 10 for member in cluster.up))
     cluster.crash(leader.node_id)
     assert renew(cluster, follower, LOCK_LEASE) == TTL_S
-    assert all(member.store.is_slot_partly_applied for member in cluster.up)
+    assert all(member.store.phase is Phase.IN_SLOT for member in cluster.up)
     cluster.start(leader.node_id)
     # The restarted node must reach the same state as the others. An empty store has revision 1.
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())

@@ -95,10 +95,8 @@ def cluster_with_published_members(**limits: object) -> tuple[Cluster, Member, M
 
 def make_hash_diverge(member: Member, extra: bytes = b"flipped") -> None:
     """Mix `extra` into the member's state hash, as if it had applied a change that the others did not."""
-    member.store.begin_applying()
     member.store._hash.add_event("any label", extra)
     member.store._hash.end_slot(0)
-    member.store.end_applying()
 
 
 def assert_puts_succeed(cluster: Cluster, member: Member, *, puts: int = 20) -> None:

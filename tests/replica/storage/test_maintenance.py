@@ -7,6 +7,7 @@ committed to SQLite and synced to disk, respectively.
 """
 
 from contextlib import closing
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from kvstore.replica.storage.quota import Quota
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.replica.cluster import Cluster, put, replica_config
 from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen, dump, entry, get, new_store, run, txn
 from tests.state.helpers import put as put_request
@@ -80,11 +82,14 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
         reader.execute("SELECT * FROM revisions").fetchall()
         for _ in range(100):
             run(store, put_request(b"k", bytes(100_000)))
-            store.commit_to_sqlite()
+            store.commit_to_sqlite(NOTHING_UNLOGGED)
     run(store, compact(store.revision))
     store.disable_automatic_checkpoints()
     config, now = replica_config(), 0.0
-    scheduler = MaintenanceScheduler(config, store, Quota(config, store), first_slot=Slot(0), log_bytes=0)
+    commit = partial(store.commit_to_sqlite, NOTHING_UNLOGGED)
+    scheduler = MaintenanceScheduler(
+        config, store, Quota(config, store), commit=commit, first_slot=Slot(0), log_bytes=0
+    )
     while scheduler.due_at < inf:
         scheduler.run_due(now)
         now += 1.0
@@ -206,7 +211,7 @@ def test_short_runs_finish_a_long_pass_of_garbage_collection() -> None:
     apply_batches(store, batch(*(entry(put_request(key)) for key in keys)), batch(entry(compact(601))))
     for _ in range(7):
         has_garbage = store.collect_garbage(rows_max=100)
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
         store = crash_and_reopen(store)
     assert not has_garbage
     assert store.range(get(b"hot")).kvs[0].version == 100

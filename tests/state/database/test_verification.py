@@ -12,6 +12,7 @@ from kvstore.recovery.integrity import check_pages
 from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.sqlite import find_page_error
 from tests.state.helpers import (
     collect_garbage,
@@ -49,9 +50,8 @@ def fill(store: Store) -> Store:
     run(store, put(b"gone1", b"again"))
     run(store, txn(success=[get(b"often")]), session=1, sequence=200)
     run(store, revoke(7))
-    store.begin_applying()  # opens an SQLite transaction
     store.set_configurations([(0, b"voters")])  # (first slot in effect, encoded member list)
-    store.commit_to_sqlite()
+    store.commit_to_sqlite(NOTHING_UNLOGGED)
     return store
 
 

@@ -26,6 +26,7 @@ from kvstore.state.database.connection import open_state
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import PutBatchResult, Result
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.differential.commands import Generator
 from tests.state.helpers import collect_garbage, get, new_store, verify
 
@@ -47,17 +48,15 @@ class Replica:
         if isinstance(value, Configuration) and value.epoch > self._epoch:
             self._epoch = value.epoch
             arguments = {"configuration": encode_value(value), "members": member_set(value)}
-        store.begin_applying()
         if arguments:
             store.set_configurations([(store.applied_end, arguments["configuration"])])
         results = store.apply(store.applied_end, batch_of(value), **arguments)
-        store.end_applying()
         return comparable(results)
 
     def before_slot(self) -> None:
         if self._rng.random() < 0.03:
             self.store.collect_garbage(rows_max=10)
-            self.store.commit_to_sqlite()
+            self.store.commit_to_sqlite(NOTHING_UNLOGGED)
 
 
 class ReopenedReplica(Replica):
@@ -65,7 +64,7 @@ class ReopenedReplica(Replica):
 
     def before_slot(self) -> None:
         collect_garbage(self.store)
-        self.store.commit_to_sqlite()
+        self.store.commit_to_sqlite(NOTHING_UNLOGGED)
         self.store = Store(self.store._connection, self.store.limits)
 
 
@@ -88,7 +87,7 @@ class RebuiltReplica(Replica):
             connection.execute("PRAGMA page_size = 512")
             self._writer = SnapshotWriter(connection, store.limits, in_background=rng.random() < 0.5)
         writer = self._writer
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
         connect = partial(open_frame, store._connection.serialize())
         reader = SnapshotReader(store, connect, first_row=writer.next_row, frame_rows_max=rng.choice((8, 64, 8192)))
         while writer.index is None:
@@ -115,7 +114,7 @@ class ArchivedLog:
 
     def _write_base(self) -> None:
         store, state, backup = self._store, self._directory / "state.db", self._directory / "backup"
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
         with closing(sqlite3.connect(state)) as copy:
             store._connection.backup(copy)
         write_backup(state, backup)
@@ -226,7 +225,7 @@ def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, 
         archive.check_latest()
         archive.check_revision(rng.randint(max(base_revision, store.compacted_revision), store.revision))
     for replica in (first, *others):
-        replica.store.commit_to_sqlite()
+        replica.store.commit_to_sqlite(NOTHING_UNLOGGED)
         verify(replica.store, rows_max=1000)
         assert all_pairs(replica.store) == all_pairs(store)
         assert replica.store.leases.all() == store.leases.all()

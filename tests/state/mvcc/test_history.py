@@ -158,9 +158,7 @@ def test_kv_hash_includes_uncommitted_rows():
     committed, applied = new_store(), new_store()
     command = batch(entry(put(b"a")))
     apply_batches(committed, command)
-    applied.begin_applying()
     applied.apply(applied.applied_end, command)  # `applied_end` is the next slot to apply
-    applied.end_applying()  # does not commit
     assert kv_hash(applied) == kv_hash(committed) != kv_hash(new_store())
 
 

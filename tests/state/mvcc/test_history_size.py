@@ -8,6 +8,7 @@ import pytest
 from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES, HistorySize
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import collect_garbage, compact, crash_and_reopen, delete, grant, new_store, put, run, txn
 
 _LEASE = 1
@@ -41,7 +42,7 @@ def test_size_matches_the_rows(seed: int) -> None:
         if rng.random() < 0.5:
             run(store, compact(rng.randint(store.compacted_revision + 1, store.revision)))
             store.collect_garbage(rows_max=rng.randint(1, 200))
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
         if rng.random() < 0.3:
             store = crash_and_reopen(store)
         loader = KeyIndexLoader(in_background=True)  # as for a snapshot

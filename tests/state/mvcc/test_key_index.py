@@ -237,14 +237,12 @@ def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     sqlite_committed_end = store.applied_end
     connection.execute("PRAGMA max_page_count = 1")  # stays at the current size
     commands = (revoke(7), put(b"a", bytes(100_000)), *(grant(2**62 + n) for n in range(1000)))
-    store.begin_applying()
     store.apply(sqlite_committed_end, batch(*map(entry, commands)))
-    store.end_applying()
     with pytest.raises(StateFull):
         read(store)
     with suppress(sqlite3.ProgrammingError):
         connection.execute("PRAGMA max_page_count = 1000")
-    for use in (Store.begin_applying, Store.commit_to_sqlite, read):
+    for use in (lambda store: store.apply(store.applied_end, None), Store.checkpoint, read):
         with pytest.raises(StateFull):
             use(store)
     with closing(Store(open_state(tmp_path / "state.db"))) as restarted:

@@ -1,0 +1,406 @@
+"""The reading interface of the store: its position, its size and its contents.
+
+Reads are local: for a linearizable read, the caller first waits for the read index to be applied. They are allowed in
+every phase of the store. They see every applied command, committed to SQLite or not, and never a partly applied one.
+
+Methods named `*_in_steps` are `Resumable`. They raise `ReadInterruptedBySnapshot` if a snapshot replaces the database
+meanwhile.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import TypeVar
+
+from kvproto.etcd.rpc_pb2 import (
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
+
+from kvstore.state.alarms import Alarms, AlarmTable
+from kvstore.state.auth import Auth
+from kvstore.state.cost_budget import CostBudget
+from kvstore.state.database.connection import Database
+from kvstore.state.database.schema import (
+    BUMPED_TO_ROW,
+    GC_RESUME_ROW,
+    installed_snapshot_end,
+    read_progress,
+)
+from kvstore.state.database.tables import CONFIGURATIONS, read_meta_value
+from kvstore.state.errors import (
+    KeyNotProvided,
+    LimitExceeded,
+    ReadInterruptedBySnapshot,
+    RequestRejected,
+    StateCorrupt,
+)
+from kvstore.state.leases import LeaseClock, Leases, LeaseTable
+from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
+from kvstore.state.members import Members, MemberTable
+from kvstore.state.mvcc.garbage_collection import GarbageCollector, ScatteredWrites
+from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
+from kvstore.state.mvcc.history_table import HistoryTable
+from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
+from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.mvcc.ranges import RangeScan
+from kvstore.state.resumable import Resumable, finish
+from kvstore.state.retry_sessions import RetrySessions
+from kvstore.state.stamps import Stamp, Stamper, Stamps
+from kvstore.state.state_hash import StateHash
+from kvstore.state.timeline import Timeline
+from kvstore.state.txn import (
+    cheap_read_bytes,
+    execute_txn,
+    plan_txn,
+    read_bytes_bound,
+    scanned_keys_bound,
+    txn_is_readonly,
+)
+from kvstore.state.unlogged import load_unlogged
+from kvstore.state.validation import check_range, check_txn, parse_txn
+
+# Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
+_PARSED_BYTES_MAX = 2048
+
+T = TypeVar("T")
+
+
+class StoreReader:
+    """What a `kvstore.state.store.Store` offers to those who only read it. Any method may raise `StateUnusable`.
+
+    Installing a snapshot replaces the parts `leases`, `members`, `alarms`, `stamps`, `changes`, `auth`, `timeline` and
+    `key_index`, so callers must not keep them.
+
+    Attributes:
+        applied_end: The first slot that has not been applied.
+    """
+
+    def __init__(self, limits: StateLimits) -> None:
+        self.limits = limits
+        self._row_observer: Callable[[bytes, int], None] | None = None
+
+    def _load_parts(self, database: Database, index: KeyIndex | None, scattered_writes: ScatteredWrites) -> None:
+        self._database, self._connection = database, database.connection
+        progress = read_progress(self._connection)
+        self._hash = StateHash(bytes.fromhex(progress.state_hash))
+        self._rows = HistoryTable(self._connection, self._hash, next_row_id=progress.next_row_id)
+        self._rows.observer = self._row_observer
+        if index is None:
+            index = load_key_index(self._rows.all_keys_and_headers())
+            granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
+            if not granted.issuperset(index.lease_ids()):
+                raise StateCorrupt("a key is attached to a missing lease")
+        index.detached_leases.clear()  # of the history from which the index was built
+        self.key_index = index
+        self.applied_end = progress.applied_end
+        self.timeline = Timeline(self._connection, applied_end=progress.applied_end)
+        clock = LeaseClock(
+            progress.clock_ms,
+            progress.clock_round,
+            progress.clock_acceptor_id,
+            progress.clock_batches_end,
+            progress.clock_other_ballots_end,
+        )
+        self._leases = LeaseTable(self._database, self._hash, clock)
+        self._keyspace = Keyspace(
+            self._rows,
+            index,
+            self._hash,
+            self._leases,
+            revision=progress.revision,
+            compacted_revision=progress.compacted_revision,
+        )
+        resume_row = int(read_meta_value(self._connection, GC_RESUME_ROW) or 0)
+        self._gc = GarbageCollector(
+            self._keyspace, scattered_writes, gc_revision=progress.gc_revision, resume_row=resume_row
+        )
+        self.changes = ChangeReader(self._database, self._keyspace, self._gc)
+        self._budget = CostBudget(self._keyspace, self._gc)  # limits how much a batch may read and return
+        self._sessions = RetrySessions(
+            self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
+        )
+        self._members = MemberTable(self._database, self._hash)
+        self._alarms = AlarmTable(self._connection, self._hash, self._members, index)
+        self.auth = Auth(self._connection, self._hash, self._keyspace)
+        self._stamps = Stamper(self._database, self._hash, self._keyspace, progress.time_ms)
+        self.leases: Leases = self._leases
+        self.members: Members = self._members
+        self.alarms: Alarms = self._alarms
+        self.stamps: Stamps = self._stamps
+
+    # Status
+
+    @property
+    def revision(self) -> int:
+        """The revision of the newest write; 1 in an empty store."""
+        return self._keyspace.revision
+
+    @property
+    def compacted_revision(self) -> int:
+        """The oldest readable revision, or 0 before the first compaction."""
+        return self._keyspace.compacted_revision
+
+    @property
+    def key_change_count(self) -> int:
+        """The number of times that any key was put or deleted, including compacted history."""
+        return self._rows.next_row_id - 1
+
+    @property
+    def put_count(self) -> int:
+        """The number of puts applied since the database was opened, including increments and those of transactions."""
+        return self._keyspace.put_count
+
+    @property
+    def state_hash(self) -> bytes:
+        """The digest of the changes in the slots below `applied_end`."""
+        return self._hash.digest
+
+    @property
+    def is_blocked_by_corruption(self) -> bool:
+        """Whether CORRUPT alarms block all writes, including compactions."""
+        return self._alarms.blocks_all_writes
+
+    @property
+    def installed_snapshot_end(self) -> int:
+        """Slots below this one came from a peer's snapshot; 0 if none did."""
+        with self._database.translated_errors():
+            return installed_snapshot_end(self._connection)
+
+    @property
+    def has_garbage(self) -> bool:
+        """Whether compacted rows remain to be deleted."""
+        return self._gc.has_garbage
+
+    def size_bytes(self) -> int:
+        """Return the size of the database, including free pages but not the WAL."""
+        return self._database.size_bytes()
+
+    def size_in_use_bytes(self) -> int:
+        """Return the size of the database without free pages, including everything that has been applied."""
+        with self._database.translated_errors():
+            self._rows.flush()
+            self._leases.flush()
+        return self._database.size_bytes() - self._database.free_bytes()
+
+    def index_size_in_use_bytes(self) -> int:
+        """Return the memory of the key index that counts toward its quota."""
+        # Keys deleted at the compacted revision stay in the index until a later revision is compacted. The NOSPACE
+        # alarm blocks the puts that would create that revision, so counting these keys could make the alarm permanent.
+        # They stay exempt until the garbage collection for the next compaction has finished.
+        exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
+        return self.key_index.memory_bytes - exempt_bytes
+
+    # Keys
+
+    def get(self, key: bytes, *, as_record: bool = False) -> tuple[bytes, int, int, int, int]:
+        """Return a key's current (value, create revision, mod revision, version, lease). An absent key has version 0.
+
+        With `as_record`, the value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
+
+        Raises:
+            KeyNotProvided: If `key` is empty.
+        """
+        if not key:
+            raise KeyNotProvided
+        try:
+            return self._keyspace.get(key, as_record=as_record)
+        except sqlite3.Error as error:
+            raise self._database.on_error(error) from error
+
+    def range(self, request: RangeRequest) -> RangeResponse:
+        """Run `range_in_steps` to its end without pausing."""
+        return finish(self.range_in_steps(request))
+
+    def range_in_steps(self, request: RangeRequest) -> Resumable[RangeResponse]:
+        """Read a range as of the revision at which the work starts.
+
+        Raises:
+            RequestRejected: If the request is invalid or its revision is unavailable.
+        """
+        return (yield from self._read(self._scan(request))).fill(RangeResponse())
+
+    def encoded_range_in_steps(self, request: RangeRequest) -> Resumable[tuple[list[bytes], RangeResponse]]:
+        """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
+
+        Returns:
+            A list of byte strings that hold the pairs, and a response with the other fields. Concatenating the strings
+            and the encoded response gives one valid message. If the result is small, the list is empty and the
+            response holds the pairs too.
+        """
+        scan = yield from self._read(self._scan(request))
+        response = scan.fill(RangeResponse(), with_pairs=scan.response_bytes <= _PARSED_BYTES_MAX)
+        return scan.parts, response
+
+    def range_page_in_steps(self, request: RangeRequest, bytes_max: int) -> Resumable[RangeResponse]:
+        """Read like `range_in_steps`, but stop after about `bytes_max` bytes.
+
+        Returns:
+            A response whose `count` covers only the pairs read, and whose `more` is set if others remain.
+        """
+        return (yield from self._read(self._scan(request, bytes_max))).fill(RangeResponse())
+
+    def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Resumable[RangeScan]:
+        check_range(request)
+        scan = RangeScan(self._keyspace, request, current_revision=self.revision, bytes_max=bytes_max)
+        yield from scan.run(with_count=bytes_max is None)
+        return scan
+
+    def _read(self, work: Resumable[T]) -> Resumable[T]:
+        """Run a resumable read. Translate its SQLite errors, and end it if a snapshot replaces the database."""
+        keyspace = self._keyspace
+        try:
+            while keyspace is self._keyspace:
+                yield next(work)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        except sqlite3.ProgrammingError:  # the connection that `work` reads from has been closed
+            if self._database.failure is not None:
+                raise self._database.failure from None
+        except sqlite3.Error as error:
+            raise self._database.on_error(error) from error
+        finally:
+            work.close()
+        raise ReadInterruptedBySnapshot
+
+    def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Resumable[TxnResponse]:
+        """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
+
+        Args:
+            operations_max: The node's `--max-txn-ops`, or 0 for the default.
+
+        Raises:
+            RequestRejected: In the same cases as `range_in_steps`.
+        """
+        parsed = check_txn(request, self.limits, operations_max=operations_max)
+        assert txn_is_readonly(request), "a transaction that may write must be decided first"
+        revision = self.revision
+        budget = CostBudget(self._keyspace)
+        with self.pin(revision):
+            plan = yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
+            return (yield from self._read(execute_txn(self._keyspace, plan, budget, revision)))
+
+    def cheap_read_bytes(self, request: object) -> int | None:
+        """Run `kvstore.state.txn.cheap_read_bytes`."""
+        return cheap_read_bytes(self.key_index, request)
+
+    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[tuple[int, int, int]]:
+        """Measure a validated transaction against the current state.
+
+        Returns:
+            The number of its compares and operations, the keys that it may scan, and the bytes that it may read or
+            return.
+
+        Raises:
+            LimitExceeded: If that is too much.
+        """
+        revision = self.revision
+        parsed, budget = parse_txn(request, self.limits), CostBudget(self._keyspace)
+        try:
+            with self.pin(revision):
+                yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
+        except LimitExceeded:
+            raise
+        except RequestRejected:  # it may succeed after the writes that are ahead of it, at an unknown cost
+            return parsed.total, 0, RESPONSE_BYTES_MAX
+        size_bytes = read_bytes_bound(self.key_index, parsed)  # those writes may also make it take other branches
+        keys = yield from self._read(scanned_keys_bound(self.key_index, parsed))
+        return parsed.total, keys, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
+
+    # History
+
+    def pin(self, revision: int) -> AbstractContextManager[None]:
+        """Protect `revision` and later ones from garbage collection during a `with` block."""
+        return self._keyspace.pin(revision)
+
+    def observe_rows(self, observer: Callable[[bytes, int], None]) -> None:
+        """Call `observer`, in place of any earlier one, with the key and id of each new row before it can be read."""
+        self._row_observer = self._rows.observer = observer
+
+    def is_unchanged_until_compaction(self, key: bytes, *, since: int) -> bool:
+        """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""
+        with self._database.translated_errors():
+            # Before a restore, the key may have had changes that the backup lacks.
+            if not int(read_meta_value(self._connection, BUMPED_TO_ROW) or 0) <= since < self.compacted_revision:
+                return False
+        pairs = self.range(RangeRequest(key=key, revision=self.compacted_revision, keys_only=True)).kvs
+        return bool(pairs) and pairs[0].mod_revision < since
+
+    def stamps_in_steps(self, credential: int, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
+        """Return the stamp of each (key, revision), or an empty one unless the history has such a change.
+
+        Raises:
+            RequestRejected: If `credential` may not read a key.
+        """
+        for key, _ in changes:
+            self.auth.check_get(credential, key)
+        return (yield from self._read(self._stamps.find(changes)))
+
+    def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
+        """Run `measure_usage`."""
+        return self._read(measure_usage(self._keyspace, prefix))
+
+    def begin_hash_kv(self, revision: int) -> KvHash:
+        """Start the scan for etcd's HashKV.
+
+        The caller must finish garbage collection first, so that all replicas hash the same rows.
+        """
+        assert not self._gc.has_garbage, "garbage collection must finish before hashing"
+        with self._database.translated_errors():
+            return KvHash(self._keyspace, revision)
+
+    def hash_kv_in_steps(self, scan: KvHash) -> Resumable[int]:
+        """Compute the hash that `begin_hash_kv` started."""
+        return self._read(scan.run())
+
+    def verify_key_index(self) -> None:
+        """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs."""
+        with self._database.translated_errors():
+            self._rows.flush()
+            derived = load_key_index(self._rows.all_keys_and_headers())
+        if derived != self.key_index:
+            raise StateCorrupt("the key index does not match the revisions table")
+
+    # Leases, permissions, sessions and what recovery needs
+
+    def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
+        """List a lease's keys, sorted, as of the revision at which the work starts."""
+        return (yield from self._read(self._keyspace.lease_keys(lease_id)))
+
+    def lease_ids_in_steps(self) -> Resumable[Iterator[int]]:
+        """Run `Leases.ids_by_expiry`."""
+        return self._read(self.leases.ids_by_expiry())
+
+    def authorize_in_steps(self, credential: int, request: object) -> Resumable[None]:
+        """Run `Auth.check_in_steps`."""
+        return self._read(self.auth.check_in_steps(credential, request))
+
+    def authorize_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
+        """Check that a user may write all keys of a lease, or read them if `read` is set.
+
+        Raises:
+            RequestRejected: If access is denied.
+        """
+        return self._read(self.auth.check_lease(credential, lease_id, read=read))
+
+    def session_token_hash(self, session: int) -> bytes:
+        """Return the hash of the secret needed to resume the session, or empty bytes if it cannot be resumed."""
+        with self._database.translated_errors():
+            return self._sessions.token_hash(session)
+
+    def has_session_unused_since(self, slot: int) -> bool:
+        """Return whether any session was last used before `slot`."""
+        return self._sessions.has_unused_since(slot)
+
+    def configurations(self) -> list[tuple[int, bytes]]:
+        """Return the stored (first slot in effect, encoded configuration) pairs, sorted by slot."""
+        with self._database.translated_errors():
+            return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
+
+    def unlogged_records(self) -> list[tuple[int, bytes]]:
+        """Return the (slot, record) pairs that the commits have carried."""
+        with self._database.translated_errors():
+            return load_unlogged(self._connection)

@@ -25,15 +25,15 @@ HISTORY = [  # revision, key, value and author
 ]
 
 
-# Every file here. Those named `early` are from builds that checksummed a `repr` and let sqlite-utils word the schema:
+# Every file here. Those named `early` are from builds before 1.0.0. `early-version-N` has cluster version N, and the
+# others are from builds that checksummed a `repr` and let sqlite-utils word the schema:
 #   early-claims-3.11   Python 3.11 and sqlite-utils 3.38
 #   early-3.11          Python 3.11 and sqlite-utils 3.38
 #   early-3.13          Python 3.13 and sqlite-utils 4
-# The exception is early-version-11, from the last build before cluster version 12.
 FIXTURES = sorted(Path(__file__).parent.glob("*.tar.xz"))
 # The archives of these cannot be replayed to their ends; see `kvstore.before_1_0.queue_steps`.
 WITH_QUEUE_STEPS = [path for path in FIXTURES if path.name.startswith(("early-3.", "early-version-11"))]
-WITHOUT_ODD_NAME = "1.0.tar.xz"
+WITHOUT_ODD_NAME = "early-version-6.tar.xz"
 
 
 def name_of(path):

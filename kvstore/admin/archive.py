@@ -34,6 +34,7 @@ from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
+from kvstore.state.errors import UnknownCommand
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
@@ -248,6 +249,10 @@ class _RefusedBase(StorageRefused):
     """The storage does not hand out a base. An older one may do."""
 
 
+class _Unreplayable(AdminError):
+    """A segment is intact, but only another release can apply it."""
+
+
 class Archive:
     """An archive to restore from, as of the construction. Methods raise `AdminError`.
 
@@ -330,7 +335,7 @@ class Archive:
                 self._ignore(files[0], str(error))
 
     def verify(self, progress: Callable[[int, int], None]) -> None:
-        """Restore each base and replay it up to the next, in a temporary directory. Warn of each unusable file."""
+        """Restore each base and replay it up to the next, in a temporary directory. Warn of what cannot be."""
         replayed = set()
         while True:
             plans = [
@@ -347,6 +352,8 @@ class Archive:
                     self._build(files, None, data_dir, progress, {})
             except _UnusableFile as error:
                 self._ignore(error.file, str(error))
+            except _Unreplayable as error:
+                self._warn(str(error))
 
     def _check_history(self, base: File, store: Store) -> None:
         """Raise `UnusableBackup` if the nearest intact segment is from another history. A base names no cluster."""
@@ -392,7 +399,14 @@ class Archive:
                     is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
                     if is_later or store.revision == revision:
                         break
-                    epoch = _apply(store, encoded, epoch, revision)
+                    try:
+                        epoch = _apply(store, encoded, epoch, revision)
+                    except UnknownCommand as error:
+                        raise _Unreplayable(
+                            f"{location.describe(file.name)} is intact, but this release cannot apply its slot "
+                            f"{store.applied_end}; restore with --to {store.revision}, from a later base, or with the "
+                            "release that wrote it"
+                        ) from error
                     while store.collect_garbage(rows_max=_GARBAGE_ROWS):  # as a node does, to need no more room
                         pass
                 store.commit_to_sqlite(NOTHING_UNLOGGED)

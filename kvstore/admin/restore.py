@@ -39,7 +39,7 @@ from kvstore.recovery.replica import load_configurations
 from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
 from kvstore.state.database.tables import RUNS
-from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable, UnknownCommand
+from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
 from kvstore.state.intervals import Interval
 from kvstore.state.limits import StateLimits
 from kvstore.state.restore import describe_restored_backup, prepare_for_restore
@@ -160,10 +160,10 @@ def restore(
         sync_directory(data_dir)
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
-    except (*_DAMAGE, UnknownCommand) as error:
+    except _DAMAGE as error:
         cause = error if isinstance(error, sqlite3.Error) else error.__cause__
         is_disk = getattr(cause, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
-        if is_disk or isinstance(error, StateFull | UnknownCommand):  # another backup would fare no better
+        if is_disk or isinstance(error, StateFull):  # another backup would fare no better
             raise AdminError(f"cannot restore into {data_dir}: {error}") from error
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     finally:

@@ -37,13 +37,10 @@ def any_step_in(batches: Iterable[CommandBatch]) -> bool:
     return False
 
 
-def refusal(slot: int, *, revision: int | None = None) -> str:
-    """Return the error message for a step in `slot`. `revision` is the last before it, if a replay has got that far."""
-    message = (
-        f"slot {slot} holds a queue step, which only the build that wrote it can apply. For a data directory, start "
+def refusal(slot: int) -> str:
+    """Return the error message for a step in a node's log."""
+    return (
+        f"slot {slot} holds a queue step, which only the build that wrote it can apply. Start "
         "the cluster with that build, stop the queue's clients, let every node catch up, stop the nodes with SIGTERM, "
         "and upgrade again; if a majority already runs this release, run `kv-admin rebuild --log` on this directory"
     )
-    if revision is None:
-        return message
-    return f"{message}. For an archive, restore with --to {revision}, or restore with that build and take a backup"

@@ -106,7 +106,7 @@ class Executor:
             yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
             return cached
         if self.version <= queue_steps.LAST_VERSION_WITH_STEPS and queue_steps.has_step(entry.txn):
-            raise UnknownCommand(queue_steps.refusal(slot, revision=self._keyspace.revision))
+            raise UnknownCommand(queue_steps.refusal(slot))
         result: CommandResult | EncodedTxnResponse
         try:
             if self._auth.is_enabled:

@@ -8,6 +8,7 @@ jobs whose values name their states. The archive's base has those, and its segme
 """
 
 from pathlib import Path
+from subprocess import CalledProcessError
 from threading import Event
 
 import pytest
@@ -60,7 +61,7 @@ def test_step_is_refused_in_any_branch(nesting):
     store, request = new_store(), TxnRequest(success=[RequestOp.FromString(b"\xaa\x02\x00")])  # field 37, empty
     for _ in range(nesting):
         request = TxnRequest(failure=[RequestOp(request_txn=request)])
-    with pytest.raises(UnknownCommand, match="--to 1,"):
+    with pytest.raises(UnknownCommand, match="queue step"):
         apply_batches(store, CommandBatch(entries=[entry(request)], version=11))
 
 
@@ -84,6 +85,15 @@ def test_archiver_takes_a_base_after_steps_that_cannot_be_replayed(files, node):
     assert not archiver.report.problems, "an operator would delete a file that is reported as damaged"
     node.stop()
     node.wipe()
+    new_base = max((files / "archive").glob("*.base"))
+    intact = new_base.read_bytes()
+    new_base.write_bytes(intact[:-1])
+    with pytest.raises(CalledProcessError) as verification:
+        kv_admin("spans", files / "archive", "--verify")
+    assert verification.value.returncode == 1
+    assert "--to 12," in verification.value.stderr
+    assert new_base.name in verification.value.stderr, "what follows the steps is verified too"
+    new_base.write_bytes(intact)
     restore(files / "archive", node)
     start(node)
     with Client(node.client_address, timeout=WAIT_S) as client:

@@ -23,7 +23,7 @@ import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
 from kvclient.api.history import format_time, parse_moment
-from kvclient.cli.common import OUTPUT_FORMATS, ExitCode
+from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.credentials import CredentialOptions, credential_options
 from prometheus_client import REGISTRY, MetricsHandler
 from rich.console import Console
@@ -356,7 +356,7 @@ def _serving_metrics(port: int) -> Iterator[None]:
 def spans(*, url: str, verify: bool) -> None:
     """List the spans of time that the archive at URL can restore.
 
-    The exit status is 1 if a file is missing or, with --verify, damaged.
+    The exit status is 1 if a file is missing or, with --verify, damaged or not replayable by this release.
     """
     problems: list[str] = []
     with _activities() as progress:
@@ -642,7 +642,7 @@ def _activities() -> Iterator[urls.Progress]:
 def main() -> None:
     """Run `kv-admin`."""
     os.umask(0o077)  # keep new files private: backups and data directories hold all of the store's data
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
+    signal.signal(signal.SIGTERM, raise_interrupted)  # so that temporary files are removed
     cli(prog_name="kv-admin")
 
 

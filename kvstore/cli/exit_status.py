@@ -3,7 +3,7 @@
 from typing import Any, ClassVar
 
 import click
-from kvclient.cli.common import ExitCode, exit_after_broken_pipe
+from kvclient.cli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
 from kvclient.cli.suggestions import SuggestingGroup
 
 
@@ -28,9 +28,9 @@ class ReportingGroup(SuggestingGroup):
             return super().invoke(ctx)
         except self.expected_errors as error:
             raise _Failed(str(error)) from error
-        except KeyboardInterrupt:
+        except KeyboardInterrupt as interrupt:
             click.echo("\ninterrupted", err=True)
-            ctx.exit(ExitCode.INTERRUPTED)
+            exit_by_signal(interrupt)
         except BrokenPipeError:
             exit_after_broken_pipe()
         except OSError as error:

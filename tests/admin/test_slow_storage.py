@@ -196,9 +196,9 @@ def test_download_that_advances_is_continued_however_often_it_breaks(kv_cluster,
 @pytest.mark.parametrize(
     ("command", "method", "suffix", "signal_number", "status"),
     [
-        ("restore {url} --data-dir {new}", "GET", ".log", signal.SIGINT, ExitCode.INTERRUPTED),
-        ("spans {url} --verify", "GET", ".base", signal.SIGTERM, ExitCode.INTERRUPTED),
-        ("backup {endpoint} {url}-backup", "PUT", "-backup", signal.SIGTERM, ExitCode.INTERRUPTED),
+        ("restore {url} --data-dir {new}", "GET", ".log", signal.SIGINT, -signal.SIGINT),
+        ("spans {url} --verify", "GET", ".base", signal.SIGTERM, -signal.SIGTERM),
+        ("backup {endpoint} {url}-backup", "PUT", "-backup", signal.SIGTERM, -signal.SIGTERM),
         ("archive {endpoint} {url}", "GET", ".base", signal.SIGTERM, 0),
     ],
 )

@@ -136,17 +136,17 @@ def test_output_formats_are_those_of_kv_client(directory: Path) -> None:
 def test_endpoints_default_to_the_environment(monkeypatch: pytest.MonkeyPatch, command: str, tmp_path: Path) -> None:
     seen = []
 
-    def interrupt(_credentials, _client_class, endpoints, **_options):
+    def refuse(_credentials, _client_class, endpoints, **_options):
         seen.append(endpoints)
-        raise KeyboardInterrupt
+        raise ConnectionRefusedError
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(CredentialOptions, "connect", interrupt)
+    monkeypatch.setattr(CredentialOptions, "connect", refuse)
     monkeypatch.delenv("KV_ENDPOINTS", raising=False)
     name, *arguments = command.split()
     assert admin(name, *arguments).exit_code == 2
     monkeypatch.setenv("KV_ENDPOINTS", "a:1,b:1")
-    assert [admin(name, *arguments).exit_code, admin(name, "c:1,d:1", *arguments).exit_code] == [130, 130]
+    assert [admin(name, *arguments).exit_code, admin(name, "c:1,d:1", *arguments).exit_code] == [3, 3]
     assert seen == ["a:1,b:1", "c:1,d:1"]
 
 

@@ -44,7 +44,7 @@ from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
 from kvclient.cli.members import finalize_upgrade, member
-from kvclient.cli.processes import run_command
+from kvclient.cli.processes import interrupt_on_termination, run_command
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.model.results import Event, RangeResult
 from kvclient.model.transaction import Compare, Get, Put
@@ -298,6 +298,7 @@ def watch(
 
     If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
     DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, kv-client exits with its exit code.
+    SIGTERM or SIGHUP stops COMMAND too.
 
     \b
     Examples:
@@ -308,7 +309,11 @@ def watch(
     check_key(key, prefix=prefix)
     check_command(command)  # etcdctl would take it for the end of a range
     client = settings.connect()
-    with client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events, until_interrupted():
+    with (
+        until_interrupted(),
+        interrupt_on_termination(),
+        client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events,
+    ):
         for event in events:
             if not command:
                 render.print_event(event, settings.output, prev_kv=prev_kv)

@@ -3,6 +3,7 @@
 import enum
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -35,6 +36,13 @@ class ExitCode(enum.IntEnum):
     UNKNOWN_OUTCOME = 4  # the write may have been applied
     INTERRUPTED = 130  # 128 + SIGINT
     BROKEN_PIPE = 141  # 128 + SIGPIPE
+
+
+class Interrupted(KeyboardInterrupt):
+    """A signal has told the process to end. It cleans up as after Ctrl-C."""
+
+    def __init__(self, signal_number: int) -> None:
+        self.signal_number = signal_number
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,10 +122,11 @@ class ErrorHandlingGroup(SuggestingGroup):
             fail(ExitCode.NEGATIVE_RESULT, error.message)
         except KvError as error:
             fail(ExitCode.FAILED, ctx.obj.explain(error))
-        except KeyboardInterrupt:
+        except KeyboardInterrupt as interrupt:
             if sys.stderr.isatty():
                 click.echo(err=True)  # start a new line after the terminal's ^C
-            fail(ExitCode.INTERRUPTED, "interrupted; the outcome of any in-flight write is unknown")
+            print_error("interrupted; the outcome of any in-flight write is unknown")
+            exit_by_signal(interrupt)
         except UnicodeError:
             fail(ExitCode.USAGE, "names and passwords must be valid UTF-8")
         except BrokenPipeError:
@@ -160,6 +169,25 @@ def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
         for text in texts:
             print_error(text)
         sys.exit(ExitCode.FAILED)
+
+
+def raise_interrupted(signal_number: int, _frame: object) -> NoReturn:
+    """Handle a signal by raising `Interrupted`."""
+    raise Interrupted(signal_number)
+
+
+def signal_of(interrupt: KeyboardInterrupt) -> int:
+    """Return the number of the signal that caused an interrupt."""
+    return interrupt.signal_number if isinstance(interrupt, Interrupted) else signal.SIGINT
+
+
+def exit_by_signal(interrupt: KeyboardInterrupt) -> NoReturn:
+    """End the process with the signal that interrupted it. After any exit code, a shell would go on with its script."""
+    number = signal_of(interrupt)
+    if sys.platform != "win32":
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+    sys.exit(SIGNAL_EXIT_BASE + number)  # the first process of a container does not die of signals
 
 
 def exit_after_broken_pipe() -> NoReturn:
@@ -228,5 +256,6 @@ def until_interrupted() -> Iterator[None]:
     """Exit without a message after an interrupt, for a command that is normally stopped that way."""
     try:
         yield
-    except KeyboardInterrupt:
-        sys.exit(ExitCode.INTERRUPTED)
+    except KeyboardInterrupt as interrupt:
+        click.get_current_context().close()  # closes the client
+        exit_by_signal(interrupt)

@@ -160,7 +160,7 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
     Exits with COMMAND's exit code, or with 1 if the lock is not acquired within --wait. If the lock is lost, COMMAND
-    is stopped and the exit code is 3. After SIGTERM or SIGHUP, COMMAND is stopped and the exit code is 130.
+    is stopped and the exit code is 3. After SIGTERM or SIGHUP, COMMAND is stopped and the lock released.
 
     To stop COMMAND, all of its processes get SIGTERM, and SIGKILL within 5 seconds and before the lease can expire.
     Those that it leaves running when it exits get 5 seconds to finish first. The lock is released once all have ended.

@@ -16,7 +16,7 @@ import click
 
 from kvclient.api.lease import clock
 from kvclient.blocking.api import LeaseHolder
-from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, fail
+from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, raise_interrupted, signal_of
 
 _GRACE_S: Final = 5.0  # the longest time between SIGTERM and SIGKILL
 _NOTICE_SHARE: Final = 0.1  # the same, as a share of the TTL, if the lease is lost or running out
@@ -32,17 +32,31 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
 
     Raises:
         click.UsageError: If the command cannot be started.
-        KeyboardInterrupt: On Ctrl-C, once the command has exited.
+        KeyboardInterrupt: If a signal told this process to end. The command has been stopped.
     """
-    with _reporting_failure_to_start(command):
-        child = subprocess.Popen(command, env=_variables(environment), stdin=subprocess.PIPE)  # noqa: S603  # the user's own
-    with child:
+    child = None
+    try:
+        with _reporting_failure_to_start(command):
+            child = subprocess.Popen(command, env=_variables(environment), stdin=subprocess.PIPE)  # noqa: S603  # the user's own
+        child.communicate(stdin)
+    except KeyboardInterrupt as interrupt:
         try:
-            child.communicate(stdin)
-        except KeyboardInterrupt:
-            child.wait()  # the terminal has sent it SIGINT too
-            raise
+            if child is not None and _is_keystroke(signal_of(interrupt)):
+                child.wait()
+        finally:
+            _stop(child)
+        raise
     return _as_in_a_shell(child.returncode)
+
+
+def _stop(child: subprocess.Popen[bytes] | None) -> None:
+    if sys.platform == "linux":
+        from kvclient.cli import supervisor  # noqa: PLC0415  # other commands need not wait for ctypes
+
+        supervisor.stop_descendants(_GRACE_S)
+    elif child is not None:
+        child.terminate()
+        child.wait()
 
 
 def _variables(environment: Mapping[str, bytes]) -> dict[str, str]:
@@ -74,8 +88,8 @@ def _handling(signal_numbers: Iterable[int], handler: Callable[..., object]) -> 
 
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
-    """Raise `KeyboardInterrupt` on SIGTERM and SIGHUP within the block, so that locks are released as after Ctrl-C."""
-    with _handling(_TERMINATIONS, signal.default_int_handler):
+    """Raise `Interrupted` on SIGTERM and SIGHUP within the block, so that commands are stopped and locks released."""
+    with _handling(_TERMINATIONS, raise_interrupted):
         yield
 
 
@@ -86,12 +100,11 @@ class _Schedule:
         self._holder = holder._inner
         self._lost_at = math.inf
         self._held_until = 0.0
-        self.is_interrupted = False
+        self.interrupt: Interrupted | None = None
 
     def on_signal(self, number: int, _frame: object) -> None:
-        # The terminal sends a keystroke to the command too, which decides what it means. An editor does not exit.
-        if number not in _KEYSTROKES or not _is_in_foreground():
-            self.is_interrupted = True
+        if not _is_keystroke(number):
+            self.interrupt = Interrupted(number)
 
     def deadlines(self) -> tuple[float, float]:
         """Return the times on `clock` for SIGTERM and, at the latest, for SIGKILL. Renewals postpone them."""
@@ -102,7 +115,12 @@ class _Schedule:
         else:
             self._lost_at = min(self._lost_at, clock())
         kill_at = min(self._held_until - _MARGIN_SHARE * ttl_s, self._lost_at + notice_s)
-        return 0.0 if self.is_interrupted or not held_until else kill_at - notice_s, kill_at
+        return 0.0 if self.interrupt or not held_until else kill_at - notice_s, kill_at
+
+
+def _is_keystroke(signal_number: int) -> bool:
+    """Return whether a terminal has sent the signal to the command too, which decides what it means, as editors do."""
+    return signal_number in _KEYSTROKES and _is_in_foreground()
 
 
 def _is_in_foreground() -> bool:
@@ -124,14 +142,16 @@ def run_while_held(command: Sequence[bytes], environment: Mapping[str, bytes], h
 
     Raises:
         click.UsageError: If the command cannot be started.
-        KeyboardInterrupt: If a signal told this process to end.
+        KeyboardInterrupt: If a signal told this process to end, or Ctrl-C ended the command.
         LeaseLost: If the command was stopped because `holder` was lost.
     """
     schedule = _Schedule(holder)
     run = _run_supervised if sys.platform == "linux" else _run_directly
     with _reporting_failure_to_start(command), _handling(_TERMINATIONS + _KEYSTROKES, schedule.on_signal):
         code, is_cut_short = run(command, _variables(environment), schedule)
-    if schedule.is_interrupted:
+    if schedule.interrupt:
+        raise schedule.interrupt
+    if code == -signal.SIGINT:
         raise KeyboardInterrupt
     if is_cut_short:
         if (loss := holder._inner.loss_error()) is not None:

@@ -35,6 +35,18 @@ def adopt_orphans(*, is_enabled: bool) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
+def stop_descendants(grace_s: float) -> None:
+    """Send SIGTERM to all descendants of this process, and kill those that are left after `grace_s` or an interrupt."""
+    adopt_orphans(is_enabled=True)
+    kill_at = _now() + grace_s
+    try:
+        _signal_descendants(signal.SIGTERM, signal.SIGCONT)
+        while _reap()[1] and _now() < kill_at:
+            time.sleep(_KILL_INTERVAL_S)
+    finally:
+        kill_descendants()
+
+
 def kill_descendants() -> None:
     """Kill all descendants of this process, and wait until they have ended."""
     while _reap()[1]:

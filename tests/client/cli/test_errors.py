@@ -264,7 +264,7 @@ def test_interrupt_warns_of_unknown_outcome(command):
             assert stalled.call_arrived.wait(WAIT_S)
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=WAIT_S)
-        assert (process.returncode, out) == (130, b"")
+        assert (process.returncode, out) == (-signal.SIGINT, b"")
         assert "outcome of any in-flight write is unknown" in error_line(err.decode())
 
 

@@ -56,7 +56,7 @@ def test_watch_prints_changes_until_interrupted(start_cli, client):
     lines = [watch.stdout.readline() for _ in range(12)]
     assert "".join(lines) == "PUT\na/1\none\n\n" + "PUT\na/1\ntwo\none\n" + "DELETE\na/1\n\ntwo\n"
     watch.send_signal(signal.SIGINT)
-    assert (watch.wait(WAIT_S), watch.stderr.read()) == (128 + signal.SIGINT, "")
+    assert (watch.wait(WAIT_S), watch.stderr.read()) == (-signal.SIGINT, "")
 
 
 def test_watch_json(start_cli, client):
@@ -143,7 +143,7 @@ def test_signal_releases_the_lock(start_cli, client, signal_number):
     key = holder.stdout.readline().rstrip("\n")
     assert client.get(key) is not None
     holder.send_signal(signal_number)
-    assert holder.wait(WAIT_S) == ExitCode.INTERRUPTED
+    assert holder.wait(WAIT_S) == -signal_number
     assert client.get(key) is None
 
 

@@ -90,9 +90,9 @@ def kill_supervisor(process: subprocess.Popen[str]) -> None:
 
 ENDINGS = {
     "exit": (lambda process: process.stdin.close(), 7),
-    "SIGTERM": (lambda process: process.terminate(), ExitCode.INTERRUPTED),
-    "SIGHUP": (lambda process: process.send_signal(signal.SIGHUP), ExitCode.INTERRUPTED),
-    "SIGINT": (lambda process: process.send_signal(signal.SIGINT), ExitCode.INTERRUPTED),
+    "SIGTERM": (lambda process: process.terminate(), -signal.SIGTERM),
+    "SIGHUP": (lambda process: process.send_signal(signal.SIGHUP), -signal.SIGHUP),
+    "SIGINT": (lambda process: process.send_signal(signal.SIGINT), -signal.SIGINT),
     "supervisor killed": (kill_supervisor, ExitCode.FAILED),
 }
 
@@ -108,6 +108,21 @@ def test_all_processes_end_before_the_release(start_job, client, tmp_path, holde
     wait_for_release(client)
     assert not is_job_running(tmp_path)
     assert process.wait(WAIT_S) == code
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["SIGTERM", "SIGHUP", "SIGINT"])
+def test_signal_to_a_watch_ends_its_command(environment, client, tmp_path, ending):
+    client.put("x", "")
+    # One of the two ignores SIGTERM, and outlives its parent.
+    script = f'exec 9> {tmp_path}/resource; flock 9; sleep 600 & (trap "" TERM; echo started; exec sleep 600) & wait'
+    command = [*COMMAND, "watch", "x", "--rev=1", "--", "sh", "-c", script]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, start_new_session=True) as process:
+        assert process.stdout.readline() == b"started\n"
+        end, code = ENDINGS[ending]
+        end(process)
+        assert process.wait(WAIT_S) == code
+    assert not is_job_running(tmp_path)
 
 
 @pytest.mark.slow
@@ -240,4 +255,24 @@ def test_command_uses_the_terminal_like_any_job(terminal, client, tmp_path):
     terminal.type("give in\n", expect="GIVE IN")
     assert client.lock("x").locked()
     terminal.type("\x03", expect="[130]")
-    assert not client.lock("x").locked()
+    wait_for_release(client)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        f"lock x --ttl {LONG_TTL_S}",
+        f"lock x --ttl {LONG_TTL_S} -- tail -f started",
+        "watch x --rev 1 -- tail -f started",
+    ],
+)
+def test_ctrl_c_ends_a_shell_loop(terminal, client, tmp_path, arguments):
+    client.put("x", "")
+    (tmp_path / "started").write_text("x/\n")  # like the key that `lock` prints
+    loop = f"cd {tmp_path}; for _ in 1 2; do {shlex.join(COMMAND)} {arguments}; done"
+    (tmp_path / "loop").write_text(loop)
+    terminal.type("", expect="[0]")
+    terminal.type(f"bash {tmp_path}/loop\n", expect="\nx/")
+    terminal.type("\x03", expect="[130]")
+    wait_for_release(client)

@@ -198,6 +198,8 @@ def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
 
 
 def _writable_by_strangers(directory: _Directory) -> UnsafePath:
-    remedy = "choose a directory inside it" if directory.is_sticky else "run chmod go-w on it, or choose another one"
+    # A node that left its data behind for another directory could found a second cluster (One cluster).
+    other = "a directory inside it" if directory.is_sticky else "another directory"
+    remedy = f"if it already holds your data, run chmod go-w on it, and otherwise choose {other}"
     mode = stat.S_IMODE(directory.status.st_mode)
     return UnsafePath(f"other users can write to the directory {directory.path} (mode {mode:o}); {remedy}")

@@ -4,10 +4,12 @@ The `config_or_exit_status` fixture runs `main` with the given flags and environ
 Members are numbered from 1 in the order of their names, which gives their node ids.
 """
 
+import stat
 from pathlib import Path
 
 import pytest
 
+from kvstore.acceptor_log.directory import DataDirectory
 from kvstore.cli.etcd import command, main
 from kvstore.net.tls.authority import Authority
 from kvstore.server.config import Address
@@ -77,6 +79,22 @@ def test_link_in_a_sticky_data_directory_is_not_followed(config_or_exit_status, 
     (shared / planted).symlink_to(elsewhere)
     assert config_or_exit_status(main, "--data-dir", "shared") in (1, 2)
     assert not any(elsewhere.iterdir())
+
+
+@pytest.mark.parametrize("first_mode", [0o700, 0o1777], ids=oct)
+@pytest.mark.parametrize("mode", [0o700, 0o755, 0o775, 0o2770, 0o777, 0o1777, 0o3777], ids=oct)
+def test_data_is_found_after_a_change_of_mode(config_or_exit_status, capfd, tmp_path, first_mode, mode):
+    (given := tmp_path / "data").mkdir()
+    given.chmod(first_mode)
+    directory = DataDirectory(config_or_exit_status(main, "--data-dir=data").data_dir)
+    directory.state.touch()
+    given.chmod(mode)
+    # Any user could replace the files, or add one beside them, unless the sticky bit protects a private subdirectory.
+    if mode & stat.S_IWOTH and not mode & first_mode & stat.S_ISVTX:
+        assert config_or_exit_status(main, "--data-dir=data") == 2
+        assert "chmod go-w" in capfd.readouterr().err
+        given.chmod(mode & ~0o022)
+    assert config_or_exit_status(main, "--data-dir=data").data_dir == directory.path
 
 
 def test_version_output_matches_etcd(config_or_exit_status, capsys):

@@ -48,8 +48,11 @@ ANONYMOUS_CHECK_S: Final = 10.0
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
 _SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
 _STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
-_GO_CLIENT_RETRIES: Final = "there is no connection available"
-"""The only answer after which etcd's Go client, which sends to all its endpoints in turn, retries a write."""
+_GO_RETRYABLE_MESSAGE: Final = "there is no connection available"
+"""The exact text after which etcd's Go client repeats a write on its next endpoint (`isSafeRetryMutableRPC`).
+
+No code or metadata has that effect. The text hides the reason, so other clients do not get it.
+"""
 
 
 class _StreamCall(StreamWriter):
@@ -448,6 +451,6 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if type(api_error) is CannotApply and (stream := self._calls.streams.get(stream_id)) is not None:
             self._connection.drain()  # a load balancer can choose another node only for a new connection
             if "grpc-go/" in dict(stream.headers.metadata).get("user-agent", ""):
-                message = _GO_CLIENT_RETRIES
+                message = _GO_RETRYABLE_MESSAGE
         self._calls.end(stream_id, api_error.code, message)
         self.flush_soon()

@@ -69,3 +69,11 @@ async def test_client_of_a_node_that_cannot_apply_connects_anew():
 
         server.replica.cannot_apply = ""
         await assert_serving(server)
+
+
+async def test_go_client_of_a_node_that_cannot_apply_gets_the_text_after_which_it_retries():
+    options = [("grpc.primary_user_agent", "grpc-go/1.59.0")]
+    async with serve() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}", options) as channel:
+        server.replica.cannot_apply = "some reason"
+        call = channel.unary_unary("/etcdserverpb.KV/Put")(PutRequest(key=b"key").SerializeToString())
+        assert await rpc_error(call) == (grpc.StatusCode.UNAVAILABLE, "there is no connection available")

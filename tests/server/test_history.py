@@ -6,7 +6,7 @@ from contextlib import nullcontext, suppress
 from random import Random
 
 import pytest
-from kvclient import AsyncClient, ResourceExhausted
+from kvclient import AsyncClient, Compacted, ResourceExhausted
 
 from kvstore.peers.snapshot.stream import FrameDecoder
 from kvstore.server.disk_thread import DiskThread
@@ -78,6 +78,23 @@ async def test_setting_can_be_rolled_back_after_new_keys_have_filled_the_store(v
     await disarm(client)
     await client.rollback("setting", to=good.revision)
     assert (await client.get("setting")).value == b"good"
+
+
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=QUOTA_BYTES)
+async def test_old_setting_is_readable_until_the_alarm_ends_and_the_deleted_keys_make_room(virtual_cluster) -> None:
+    client = virtual_cluster.client()
+    good = await client.put("setting", "good")
+    await client.put("setting", "evil")
+    with pytest.raises(ResourceExhausted):
+        await fill(virtual_cluster, client, 2)
+    await client.delete("live/", prefix=True)
+    await asyncio.sleep(5)
+    assert (await client.get("setting", revision=good.revision)).value == b"good"
+    await disarm(client)
+    await asyncio.sleep(5)
+    await client.put("large", bytes(1_000_000))
+    with pytest.raises(Compacted):
+        await client.rollback("setting", to=good.revision)
 
 
 @pytest.mark.parametrize(("source", "rewritten_share"), [("follower", 1.5), ("leader", 0.3)])

@@ -2,6 +2,9 @@
 
 The leader decides, and proposes an ordinary compaction. No write waits for one: the budget leaves as much room as the
 history takes, and a burst that uses all of it before the compaction is applied gets refused.
+
+Deleted keys are history like any other, so a large delete in a full store discards everything before it. Sparing older
+revisions would leave the space taken, because a compaction can only discard the oldest.
 """
 
 from collections import deque

@@ -12,7 +12,8 @@ from kvproto.command_pb2 import OpenRetrySession, PutBatch
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
 from kvstore.state.store import Store
-from tests.state.helpers import collect_garbage, compact, delete, get, put, run, run_in_one_slot, verify
+from kvstore.state.unlogged import Unlogged, load_unlogged, save_unlogged
+from tests.state.helpers import collect_garbage, compact, delete, get, new_store, put, run, run_in_one_slot, verify
 
 NOW_MS = 1_800_000_000_000
 
@@ -72,3 +73,11 @@ def test_checksum_covers_the_high_bits_of_revisions(column):
     connection.execute(f"UPDATE revisions SET {column} = ? WHERE key = ?", (store.revision ^ 1 << 40, b"c"))
     with pytest.raises(StateCorrupt):
         verify(Store(connection))
+
+
+def test_unlogged_records_of_the_old_node_are_dropped() -> None:
+    connection = new_store()._connection
+    save_unlogged(connection, Unlogged(0, [(0, b"record")]))
+    connection.commit()
+    prepare_for_restore(connection, origin="backup", bump_revision_at_start=False)
+    assert load_unlogged(connection) == []

@@ -25,7 +25,7 @@ from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
+from kvstore.state.unlogged import NOTHING_UNLOGGED, Unlogged, save_unlogged
 from tests.state.helpers import collect_garbage, compact, delete, get, grant, put, revoke, run_in_one_slot
 
 ALL_KEYS = get(b"\0", b"\0")
@@ -209,3 +209,10 @@ def test_download_replaces_the_database_and_has_its_file_settings(store: Store, 
         assert contents(receiver) == contents(store)
         assert file_settings(state_db) == file_settings(path)
     assert sorted(file.name for file in tmp_path.iterdir() if file.suffix != ".db-shm") == ["sender", "state.db"]
+
+
+def test_unlogged_records_stay_with_the_sender(store: Store, path: Path) -> None:
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        save_unlogged(connection, Unlogged(0, [(1, b"record")]))
+    assert store.unlogged_records()
+    assert write_frames(read_frames(store, path)).unlogged_records() == []

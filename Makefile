@@ -12,17 +12,20 @@ STAMP := $(VENV)/.set-up
 RUNTIME_STAMP := $(VENV)/.runtime-set-up
 # Interpreter for the virtual environment: make setup PYTHON=python3.12
 PYTHON ?=
-# Extra arguments for pytest, the simulator or the benchmarks: make test ARGS="-k quorum -x"
+# Extra arguments for pytest, the release check or the benchmarks: make test ARGS="-k quorum -x"
 ARGS ?=
 # Parallel test processes. Some tests wait on timers and disks, so one more than the cores pays off.
 WORKERS ?= 3
+# The budget of `make release-check`.
+MINUTES ?= 90
 # Where `make playground` listens.
 PORT ?= 8000
 # The Python that runs the playground in a browser.
 PYODIDE_VERSION := 314.0.8
 PYODIDE := .tools/pyodide/pyodide-$(PYODIDE_VERSION).tgz
 
-PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+# The hash seed fixes the order of sets, so that a run can be repeated.
+PYTEST = PYTHONHASHSEED=0 $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Prefer an older wheel to a newer source release, which might need a compiler. Most installed modules are never
 # imported, so leave compiling them to their first use.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --prefer-binary --no-compile
@@ -80,11 +83,11 @@ setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms withou
 setup-docs: $(VENV)/.docs-set-up $(PYODIDE) ## Install MkDocs and Pyodide, for `make docs` and the tests of the site; needs npm
 
 .PHONY: tools
-tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
+tools: ## Install the programs that the tests of .ci/run need: etcd, Kubernetes, Helm, Prometheus and Chromium
 	.ci/install-tools
 
 .PHONY: tools-containers
-tools-containers: ## Install the programs that only the soak tests run, such as Podman and Go
+tools-containers: ## Install the programs that only the release check runs, such as Podman and Go
 	.ci/install-tools --containers
 
 .PHONY: lock
@@ -116,42 +119,30 @@ types: setup ## Type-check with mypy
 	$(BIN)/mypy examples protos/generate.py client/copy_signatures.py
 
 .PHONY: test
-test: setup ## Test every package, including real three-node clusters (a few minutes; needs no other tools)
-	$(PYTEST) -m "not slow and not soak" $(ARGS)
+test: setup ## Test every package, including real three-node clusters (about a minute; needs no other tools)
+	$(PYTEST) -m "not slow and not release" $(ARGS)
 
-.PHONY: test-slow
-test-slow: setup ## Run only the slow tests; some need root, or `make tools setup-fuzz setup-docs`
-	$(PYTEST) -m "slow and not soak" $(ARGS)
-
-.PHONY: test-full
-test-full: setup ## Run the tests of both test and test-slow
-	$(PYTEST) -m "not soak" $(ARGS)
+.PHONY: test-ci
+test-ci: setup ## Run the tests of .ci/run; some need root, or `make tools setup-fuzz setup-docs`
+	$(PYTEST) -m "not release" $(ARGS)
 
 .PHONY: test-versions
 test-versions: setup ## Test the wheel with the oldest and the newest Python and dependencies; ARGS=oldest or newest
 	PATH="$$PATH:$(abspath $(BIN))" .ci/test-versions $(ARGS)
 
-.PHONY: test-soak
-test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (several hours)
-	$(BIN)/pytest -m soak $(ARGS)
-
-# With --fired-min, the check also fails if some kind of fault was injected too rarely.
-.PHONY: sim
-sim: setup ## Simulate 5,000 seeds and every five-node topology, and search the states of the core
-	$(BIN)/kv-sim check --seeds 5000 --fired-min 100 $(ARGS)
-	$(BIN)/kv-sim connectivity
-	$(BIN)/python -m tests.search run duel wide-duel --seconds 300
-
-.PHONY: outages
-outages: setup ## Search 500 new seeds for outages of whole servers and clients (20 minutes): make outages ARGS="--minutes 5"
-	$(BIN)/python -m tests.outages --seeds 500 --jobs 2 $(ARGS)
+.PHONY: release-check
+release-check: setup ## Run all that .ci/run does not, in MINUTES=90; resumes if repeated; ARGS=--help lists the checks
+	$(BIN)/python -m tests.release_check --minutes $(MINUTES) $(ARGS)
 
 .PHONY: cover
-cover: setup ## Measure the branch coverage of test-full; writes htmlcov/
+cover: setup ## Measure the branch coverage of test-ci; reports the core packages, and writes all to htmlcov/
 	$(BIN)/coverage erase
-	$(BIN)/coverage run -m pytest -m "not soak" $(ARGS)
+	COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(MAKE) test-ci
+	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage html --quiet
-	$(BIN)/coverage report --skip-covered
+	@for package in paxos acceptor_log replica state api/auth; do \
+	  echo "$$package: $$($(BIN)/coverage report --include="kvstore/$$package/*" --format=total --precision=2)%"; \
+	done
 
 .PHONY: docs
 docs: setup-docs ## Build the documentation into build/site; warnings are errors
@@ -198,7 +189,7 @@ bench: setup ## List the benchmark suites, or run one: make bench ARGS="scaling 
 	$(BIN)/python -m benchmarks $(ARGS)
 
 .PHONY: check
-check: lint types test ## Run lint, types and test; CI also runs docs and test-slow
+check: lint types test ## Run lint, types and test
 
 .PHONY: clean
 clean: ## Remove .venv, caches and build output

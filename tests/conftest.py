@@ -1,10 +1,11 @@
-"""Suite-wide configuration: external tools, test order, async tests and Hypothesis defaults."""
+"""Suite-wide configuration: external tools, test order, async tests and seeds."""
 
 import asyncio
 import gc
 import inspect
 import logging
 import os
+import random
 import shutil
 import signal
 from collections import defaultdict
@@ -16,7 +17,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
+from tests.seeds import SEED, SEED_VARIABLE
 from tests.virtual import clock
 
 if TYPE_CHECKING:  # importing the server would slow down every run of a single test of the core
@@ -27,21 +30,25 @@ os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os
 # sqlite-utils imports NumPy if it is installed, whose idle threads would spin at the start of every process.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-# Hypothesis measures wall-clock time by default, which fails correct tests on a busy machine.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("untimed")
+# `make cover` measures the processes that run tests, and not the nodes that they start.
+if "PYTEST_XDIST_WORKER" in os.environ:
+    os.environ.pop("COVERAGE_PROCESS_START", None)
+
+# The examples of a test depend only on its code and on TEST_SEED, not on earlier runs or on the machine's speed.
+settings.register_profile(
+    "repeatable",
+    derandomize=SEED_VARIABLE not in os.environ,
+    database=None,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.load_profile("repeatable")
+# Nor on the tests that ran before it: Hypothesis would draw on the constants of whichever modules they have imported.
+# It has no setting for this.
+providers._get_local_constants = lambda: providers._local_constants
 
 # Files that run for about a minute or more, although they have few slow tests.
-SLOWEST_FILES = {
-    "test_kill_loop",
-    "test_mutants",
-    "test_named_tests",
-    "test_simulation",
-    "test_chart",
-    "test_control_plane",
-    "test_membership_load",
-    "test_soak",
-}
+SLOWEST_FILES = {"test_simulation", "test_replicas_agree", "test_every_call", "test_slow_storage", "test_corrupt_log"}
 
 
 @pytest.fixture(scope="session")
@@ -63,10 +70,12 @@ def virtual_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "VirtualC
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fail-on-skip", action="store_true", help="fail the run if any test is skipped")
-    parser.addoption("--soak-minutes", type=float, default=60, help="duration of the long run in tests/soak")
+    parser.addoption("--soak-minutes", type=float, default=5, help="duration of the long run in tests/soak")
 
 
-def pytest_configure() -> None:
+@pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its option
+def pytest_configure(config: pytest.Config) -> None:
+    config.option.hypothesis_seed = os.environ.get(SEED_VARIABLE)
     # grpc.aio sometimes wakes an event loop that was just closed. asyncio logs a harmless error for that.
     logging.getLogger("asyncio").addFilter(lambda record: "PollerCompletionQueue" not in record.getMessage())
     # A shell's background jobs and their children ignore SIGINT, but tests stop child processes with it.
@@ -113,6 +122,10 @@ def pytest_collection() -> Iterator[None]:
         gc.freeze()
         gc.set_threshold(20_000, 50, 100)
         gc.enable()
+
+
+def pytest_runtest_setup() -> None:
+    random.seed(SEED)
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:

@@ -21,9 +21,9 @@ def fuzz(target: Callable[[bytes], None], seeds: Sequence[bytes]) -> None:
     atheris.Fuzz()
 
 
-def assert_fuzzer_finds_nothing(package: str, directory: Path, *, runs: int) -> None:
+def assert_fuzzer_finds_nothing(package: str, directory: Path, *, seed: int, runs: int) -> None:
     """Run a fuzzer in a subprocess, because atheris instruments the modules and exits when it is done."""
-    options = (f"-runs={runs}", "-seed=1", f"-max_len={INPUT_BYTES_MAX}", f"-artifact_prefix={directory}/")
+    options = (f"-runs={runs}", f"-seed={seed}", f"-max_len={INPUT_BYTES_MAX}", f"-artifact_prefix={directory}/")
     done = subprocess.run(
         [sys.executable, "-m", package, str(directory / "corpus"), *options],
         cwd=Path(__file__).parents[1],

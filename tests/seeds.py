@@ -1,10 +1,20 @@
-"""Seeds for parametrized tests."""
+"""Seeds for tests: fixed ones for CI, and fresh ones for `make release-check`, which passes them as TEST_SEED."""
 
-from collections.abc import Sequence
+import os
+from collections.abc import Iterable
 
 import pytest
 
+SEED_VARIABLE = "TEST_SEED"
+SEED = int(os.environ.get(SEED_VARIABLE, "1000"))
 
-def seeds(numbers: Sequence[int], *, in_ci: int) -> list[object]:
-    """Return `numbers` as parameters. All but the first `in_ci` repeat the same paths, and run only as soak tests."""
-    return [*numbers[:in_ci], *(pytest.param(number, marks=pytest.mark.soak) for number in numbers[in_ci:])]
+
+def fresh(check: str, *others: object, offset: int = 0) -> object:
+    """Return the parameters `(seed, *others)`, which only the release check named `check` runs, on many seeds."""
+    marks = [pytest.mark.release(check), pytest.mark.search]
+    return pytest.param(SEED + offset, *others, marks=marks, id=f"fresh+{offset}" if offset else "fresh")
+
+
+def seeds(fixed: Iterable[int], check: str, *, per_run: int = 1) -> list[object]:
+    """Return the `fixed` seeds, and `per_run` fresh ones: enough to be worth the start of a process."""
+    return [*fixed, *(fresh(check, offset=offset) for offset in range(per_run))]

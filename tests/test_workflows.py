@@ -17,8 +17,7 @@ def test_actionlint_accepts_the_workflows() -> None:
 
 def test_workflows_call_make_targets_that_exist() -> None:
     text = "".join(path.read_text() for path in WORKFLOWS)
-    # In steps, and in the matrix.
-    calls = re.findall(r"(?:run: make(?: --\S+)*|^ +-) ([a-z -]+)(?:ARGS=.*)?$", text, re.MULTILINE)
-    called = set(" ".join(calls).split())
-    assert {"test", "test-slow", "test-soak", "dist"} <= called
+    called = set(" ".join(re.findall(r"run: make ([a-z -]+)", text)).split())
+    assert {"test", "release-check", "dist"} <= called
+    assert "run: .ci/run" in text
     assert called <= set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))

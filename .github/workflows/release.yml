@@ -8,8 +8,11 @@ permissions:
 jobs:
   test:
     uses: ./.github/workflows/test.yml
+  release-check:
+    uses: ./.github/workflows/scheduled.yml
+    with: { minutes: 90 }
   build:
-    needs: test
+    needs: [test, release-check]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:

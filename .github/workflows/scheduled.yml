@@ -1,28 +1,29 @@
-name: Slow and soak tests
+# Gives the searches a night. A release runs the same check with its usual budget.
+name: Release check
 on:
   schedule:
     - cron: "23 2 * * *"
   workflow_dispatch:
+  workflow_call:
+    inputs:
+      minutes: { type: number, required: true }
 permissions:
   contents: read
 jobs:
-  test:
+  release-check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 360 # GitHub's limit; the budget leaves time for a job that hangs
     container: # the tests install Debian's packages, mount file systems and create network namespaces
       image: python:3.11-bookworm
       options: --privileged --init --volume /tmp
-    strategy:
-      fail-fast: false
-      matrix:
-        targets:
-          - tools setup-fuzz setup-docs test-slow ARGS=--fail-on-skip
-          - test-versions
-          - tools tools-containers setup-fuzz test-soak ARGS=--fail-on-skip
-          - sim
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
         with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
-      - run: apt-get update
-      - run: make ${{ matrix.targets }}
+      - run: apt-get update && git config --global --add safe.directory "$PWD"
+      - run: make release-check MINUTES=${{ inputs.minutes || 320 }}
+      - if: always()
+        run: cat build/release-check/*/summary.md >>"$GITHUB_STEP_SUMMARY"
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with: { name: release-check, path: build/release-check }

@@ -14,5 +14,16 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: { python-version: "3.11", cache: pip, cache-dependency-path: requirements.lock }
-      - run: make setup
-      - run: make --keep-going lint types docs test
+      - run: make test
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container: # the tests install Debian's packages, mount file systems and create network namespaces
+      image: python:3.11-bookworm
+      options: --privileged --init --volume /tmp
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
+      - run: apt-get update && git config --global --add safe.directory "$PWD"
+      - run: .ci/run

@@ -446,7 +446,7 @@ MORE_FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
         "Waves of campaigns of 1.4 MB, whose client hangs up", _large_campaigns, hold_s=0.1
     ),
 }
-"""Other floods of the same kinds, which the soak tests run."""
+"""Other floods of the same kinds, which only the tests run."""
 
 
 async def _flood(name: str, target: Target) -> None:

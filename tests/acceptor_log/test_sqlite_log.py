@@ -45,6 +45,7 @@ from tests.acceptor_log.helpers import (
     promise,
     write,
 )
+from tests.seeds import fresh, seeds
 
 
 @pytest.fixture
@@ -295,11 +296,12 @@ def test_interrupted_initialization_resumes(tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.slow
-def test_random_bit_flip_is_harmless_or_detected(directory: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", seeds([11], "bit-flips"))
+def test_random_bit_flip_is_harmless_or_detected(directory: Path, tmp_path: Path, seed: int) -> None:
     log = open_sqlite_acceptor_log(directory)
     expected = log.recover(from_slot=Slot(0))
     log.close()
-    rng = Random(11)
+    rng = Random(seed)
     detected = 0
     for trial in range(60):
         victim = copy_directory(directory, tmp_path / str(trial))
@@ -414,8 +416,10 @@ def use_every_table(directory: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stride", [19, pytest.param(1, marks=pytest.mark.soak)])
-def test_flipped_bit_in_the_structure_is_corruption_or_harmless(directory: Path, tmp_path: Path, stride: int) -> None:
+@pytest.mark.parametrize(("seed", "stride"), [(0, 97), fresh("bit-flips", 19)])
+def test_flipped_bit_in_the_structure_is_corruption_or_harmless(
+    directory: Path, tmp_path: Path, seed: int, stride: int
+) -> None:
     """Any other error would stop the node at every start, instead of making it recover from its peers."""
     content = (directory / "acceptor.db").read_bytes()
     texts_and_values = re.finditer(rb"[ -~\n]{24,}|(.)\1{500,}", content)
@@ -423,7 +427,7 @@ def test_flipped_bit_in_the_structure_is_corruption_or_harmless(directory: Path,
     skipped |= {18, 60, 61, 62, 63}  # SQLite's format version and ours: a newer format is refused, never discarded
     used = [at for at in range(len(content)) if at not in skipped and any(content[max(0, at - 2) : at + 3])]
     other_errors = {}
-    for offset, bit in list(product(used, range(8)))[::stride]:
+    for offset, bit in list(product(used, range(8)))[seed % stride :: stride]:
         victim = copy_directory(directory, tmp_path / "victim")
         flip_bit(victim / "acceptor.db", offset, bit)
         try:

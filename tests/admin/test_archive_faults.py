@@ -17,6 +17,7 @@ from kvstore.admin.urls import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
 from tests.docs.pages import ROOT
 from tests.e2e.clusters import kv_admin
+from tests.seeds import fresh
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
@@ -152,15 +153,13 @@ def run_trial(url: str, seed: int, rounds: int) -> None:
         Trial(rig, seed).run(rounds)
 
 
-@pytest.mark.parametrize(
-    ("seed", "rounds"), [(1, 30), *(pytest.param(n, 200, marks=pytest.mark.soak) for n in (2, 3, 4))]
-)
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 30), fresh("generated", 60)])
 def test_directory(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds)
 
 
 @pytest.mark.needs("weed")
-@pytest.mark.parametrize(("seed", "rounds"), [(5, 10), pytest.param(6, 200, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("seed", "rounds"), [(5, 10), fresh("generated", 20)])
 def test_s3(bucket, seed, rounds):
     subprocess.run([sys.executable, "-m", __name__, f"{bucket}/{seed}", str(seed), str(rounds)], cwd=ROOT, check=True)
 

@@ -24,6 +24,7 @@ from tests.acceptor_log.helpers import (
     random_used_offset,
     write,
 )
+from tests.seeds import seeds
 
 RECORDS = 40
 
@@ -119,8 +120,9 @@ def test_missing_tail_is_reported(directory: Path) -> None:
 
 
 @pytest.mark.slow
-def test_random_bit_flips_never_crash_the_dump(directory: Path) -> None:
-    log, rng = directory / "acceptor.db", Random(5)
+@pytest.mark.parametrize("seed", seeds([5], "bit-flips"))
+def test_random_bit_flips_never_crash_the_dump(directory: Path, seed: int) -> None:
+    log, rng = directory / "acceptor.db", Random(seed)
     intact = log.read_bytes()
     failures = 0
     for _ in range(60):

@@ -19,6 +19,7 @@ from kvstore.state.database.tables import META
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.fuzzing import mutate
+from tests.seeds import seeds
 from tests.state.accounts import enable_auth
 from tests.state.helpers import get, grant, put
 
@@ -46,11 +47,10 @@ def contents(path: Path) -> tuple:
         )
 
 
-@pytest.mark.parametrize(
-    "count", [pytest.param(150, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.soak)]
-)
-def test_damaged_backup(tmp_path, count):
-    rng, backup, target = Random(count), tmp_path / "backup", tmp_path / "restored"
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds([150], "bit-flips"))
+def test_damaged_backup(tmp_path, seed):
+    rng, backup, target = Random(seed), tmp_path / "backup", tmp_path / "restored"
     database = create_database(tmp_path / "state.db")
     expected = contents(tmp_path / "state.db")
     write_backup(tmp_path / "state.db", backup)
@@ -70,7 +70,7 @@ def test_damaged_backup(tmp_path, count):
         return stream + hashlib.sha256(stream).digest()
 
     edge_cases = [b"", b"x", database[:512], database, intact[:20], intact[:-1], intact[:-600], intact]
-    for attempt in range(count):
+    for attempt in range(150):
         data = edge_cases.pop() if edge_cases else damage(database) if attempt % 2 else damage_frame()
         backup.write_bytes(data)
         try:

@@ -88,7 +88,9 @@ def archive(kv_client, tmp_path, url) -> str:
 
 
 @needs_s3
-@pytest.mark.parametrize("fault", ["each in turn", *(pytest.param(each, marks=pytest.mark.soak) for each in FAULTS)])
+@pytest.mark.parametrize(
+    "fault", ["each in turn", *(pytest.param(each, marks=pytest.mark.release("faults")) for each in FAULTS)]
+)
 def test_commands_succeed_if_every_request_fails_at_first(kv_cluster, kv_client, proxy, url, tmp_path, *, fault):
     faults = FAULTS if fault == "each in turn" else (fault,)
     attempts: Counter[tuple[str, str]] = Counter()

@@ -1,6 +1,7 @@
 """Smoke runs of every benchmark at tiny sizes, and the calculations behind their results."""
 
 import json
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -32,17 +33,21 @@ TINY = Settings(
     overload_in_flight=(32, 64),  # concurrency levels tried in search of the one that saturates the cluster
     overload_factor=2,  # the overload benchmark runs at this multiple of that level
 )
-# Only one cheap benchmark runs in CI.
-BENCHMARKS = [
-    pytest.param(benchmark, id=name, marks=() if name == "commits" else pytest.mark.soak)
-    for suite in SUITES
-    for name, benchmark in suite.benchmarks.items()
-]
+
+
+def one_of_each_kind() -> list[object]:
+    """Leave out the benchmarks that differ from another only in a size, or in the flood. One cheap one runs in CI."""
+    kinds = {}
+    for suite in SUITES:
+        for name, benchmark in suite.benchmarks.items():
+            marks = () if name == "commits" else pytest.mark.release("benchmarks")
+            kinds.setdefault(re.sub(r"-\d.*|(?<=^flood)-.*", "-N", name), pytest.param(benchmark, id=name, marks=marks))
+    return list(kinds.values())
 
 
 @pytest.mark.slow
 @pytest.mark.e2e
-@pytest.mark.parametrize("benchmark", BENCHMARKS)
+@pytest.mark.parametrize("benchmark", one_of_each_kind())
 def test_benchmark_produces_rows(benchmark, tmp_path: Path) -> None:
     if missing := benchmark.missing_requirements(TINY):
         pytest.skip(f"not installed: {', '.join(missing)}")

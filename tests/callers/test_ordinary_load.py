@@ -387,7 +387,7 @@ async def tls_crowd(tmp_path, scheduler: Scheduler, clients: int):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.release("scale"))])
 async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
     """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
     monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)

@@ -18,6 +18,7 @@ from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIde
 from kvstore.server import addresses, peer_list
 from kvstore.server.config import ServerConfig
 from kvstore.server.startup import check_may_found, refusal_to_start_empty
+from tests.seeds import fresh
 
 _REMEDIES_IN_A_ROW = 3
 _ENTRY_FORMS = {
@@ -175,10 +176,9 @@ def check_seed(seed: int, follow: Callable[..., Iterator[ServerConfig]], monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seeds", [range(300), pytest.param(range(300, 2500), marks=pytest.mark.soak)], ids=["few", "many"]
-)
-def test_at_most_one_cluster_forms(follow, monkeypatch, seeds: range) -> None:
+@pytest.mark.parametrize("first_seed", [pytest.param(0, id="few"), fresh("generated")])
+def test_at_most_one_cluster_forms(follow, monkeypatch, first_seed: int) -> None:
+    seeds = range(first_seed, first_seed + 300)
     complete = sum(check_seed(seed, follow, monkeypatch) for seed in seeds)
     assert complete > len(seeds) / 10, "too few runs form a cluster to show anything"
 

@@ -44,7 +44,9 @@ def real_etcd() -> Iterator[EtcdProcess]:
         yield process
 
 
-@pytest.fixture(params=["kvstore", pytest.param("etcd", marks=pytest.mark.needs("etcd"))])
+@pytest.fixture(
+    params=["kvstore", pytest.param("etcd", marks=[pytest.mark.needs("etcd"), pytest.mark.release("parity")])]
+)
 def endpoint(request, tmp_path) -> Iterator[str]:
     """Start a single-node kvstore or etcd and return its endpoint. An async test's kvstore is on its virtual clock."""
     if request.param == "etcd":

@@ -103,7 +103,7 @@ def in_the_client(client: object) -> Counter[str]:
 
 
 @pytest.mark.parametrize(
-    "repeats", [pytest.param(12, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.soak)]
+    "repeats", [pytest.param(12, marks=pytest.mark.slow), pytest.param(50, marks=pytest.mark.release("scale"))]
 )
 @pytest.mark.parametrize("kind", CLIENTS)
 @pytest.mark.parametrize("name", USES)

@@ -11,7 +11,13 @@ def key_value(key: bytes, value: bytes, created: int, modified: int | None = Non
     return KeyValue(key, value, created, modified or created, version, lease=0)
 
 
-@pytest.fixture(params=["sync", "async", pytest.param("async-etcd", marks=pytest.mark.needs("etcd"))])
+@pytest.fixture(
+    params=[
+        "sync",
+        "async",
+        pytest.param("async-etcd", marks=[pytest.mark.needs("etcd"), pytest.mark.release("parity")]),
+    ]
+)
 def client(request):
     kind, _, etcd = request.param.partition("-")
     server = request.getfixturevalue("real_etcd" if etcd else "server")

@@ -16,7 +16,7 @@ from tests.waiting import WAIT_S
 BASE = ROOT / ".tools/base.tar"
 NEEDS_ENGINES = [
     *NEEDS_NAMESPACES,
-    pytest.mark.soak,
+    pytest.mark.release("deployments"),
     pytest.mark.skipif(not BASE.exists(), reason="run `make tools-containers`"),
 ]
 

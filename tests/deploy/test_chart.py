@@ -150,6 +150,7 @@ def release(tmp_path: Path) -> Iterator[Release]:
         assert not [host.log for host in network.hosts if "Traceback" in host.log.read_text()]
 
 
+@pytest.mark.release("deployments")
 def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> None:
     release.helm_upgrade("backup.keep=2", f"extraArgs={{{LONG_ELECTION_TIMEOUT}}}")
     release.wait_rollout(replicas=3)
@@ -192,7 +193,7 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     release.restore(new)
 
 
-@pytest.mark.soak
+@pytest.mark.release("deployments")
 def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.helm_upgrade("replicas=1")
     release.wait_rollout(replicas=1)
@@ -225,7 +226,7 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.wait_rollout(replicas=3)
 
 
-@pytest.mark.soak
+@pytest.mark.release("deployments")
 def test_optional_settings(release: Release) -> None:
     run = release.plane.run
 

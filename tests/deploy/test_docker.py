@@ -38,6 +38,7 @@ def run_instruction(command: str, root: Path) -> None:
 
 
 @pytest.mark.needs("docker-compose")
+@pytest.mark.release("deployments")
 def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
     command = ["docker-compose", "-f", ROOT / "deploy/compose.yaml", "config", "--format=json"]
     services = json.loads(subprocess.check_output(command))["services"]

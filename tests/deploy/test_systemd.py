@@ -33,6 +33,7 @@ def test_units_verify_without_warnings(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("curl")
+@pytest.mark.release("deployments")
 def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
     authority = Authority.create(tmp_path / "certs")
     root_cert_and_key = authority.issue_client("root")

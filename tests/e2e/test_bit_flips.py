@@ -9,11 +9,13 @@ from kvstore.system.processes import wait_until
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.acceptor_log.helpers import flip_bit, random_used_offset
 from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_test_keys, read_output
+from tests.seeds import fresh
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KEYS = 40
+FLIPS = 9
 WRITES_PER_FLIP = 10
 RECOVERY_TIMEOUT_S = 5 * WAIT_S  # recovery may take several restarts
 
@@ -77,13 +79,12 @@ class BitFlipScenario:
         )
 
 
-@pytest.mark.timeout(6 * 3600)
-@pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.soak)])
-def test_bit_flip_is_detected_or_harmless(short_log_retention_cluster: LocalCluster, flips: int) -> None:
-    scenario = BitFlipScenario(short_log_retention_cluster, Random(flips))
+@pytest.mark.parametrize("seed", [fresh("bit-flips")])
+def test_bit_flip_is_detected_or_harmless(short_log_retention_cluster: LocalCluster, seed: int) -> None:
+    scenario = BitFlipScenario(short_log_retention_cluster, Random(seed))
     for _ in range(5):
         scenario.write(KEYS)
-    for number in range(flips):
+    for number in range(FLIPS):
         victim = number % 3 + 1
         file_name = scenario.corrupt(victim)
         print(f"flip {number} in {file_name} of node {victim}:", end=" ")

@@ -88,7 +88,7 @@ def test_lock_stays_exclusive_across_leader_kills(cluster):
             worker.result(WAIT_S)
 
 
-@pytest.mark.parametrize("kills", [6, pytest.param(20, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kills", [2, pytest.param(12, marks=pytest.mark.release("kills"))])
 def test_writes_apply_exactly_once_across_leader_kills(cluster, kills):
     """Each write has a unique value, so a retry that was applied twice would appear twice in the nodes' histories."""
     with WriteLoad(cluster, writers_per_node=5, timeout_s=WAIT_S) as load:

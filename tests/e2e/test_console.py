@@ -191,7 +191,7 @@ def test_history_and_live_changes(page, client):
     expect(page.locator("#history")).to_contain_text("compacted")
 
 
-@pytest.mark.parametrize("count", [5000, pytest.param(1_000_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [5000, pytest.param(200_000, marks=pytest.mark.release("scale"))])
 def test_many_keys_and_a_high_write_rate(page, client, count):
     visit(page, client, "keys")
     expect(page.locator("#watch-state")).to_contain_text("Watching")

@@ -140,7 +140,7 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
         wait_for_round()
 
 
-@pytest.mark.soak
+@pytest.mark.release("parity")
 @pytest.mark.skipif(
     not (shutil.which("go") and GO_CLIENT.exists()),
     reason="etcd's Go client is not installed: apt-get install golang-go golang-etcd-server-dev",

@@ -10,7 +10,7 @@ from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
 from tests.waiting import WAIT_S
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd"), pytest.mark.release("parity")]
 
 
 def random_request(rng: Random) -> tuple[str, dict]:

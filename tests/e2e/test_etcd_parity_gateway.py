@@ -10,7 +10,7 @@ from tests.client.etcd import etcd
 from tests.http_client import fetch_status_and_body
 from tests.virtual.threaded import InProcessCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd"), pytest.mark.release("parity")]
 
 SERVER_SPECIFIC_FIELDS = {"cluster_id", "member_id", "raft_term", "hash", "error"}  # newer etcd builds omit "error"
 

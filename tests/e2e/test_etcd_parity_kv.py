@@ -5,7 +5,6 @@ Response fields, revisions, error codes and error messages must all match.
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
 from random import Random
@@ -18,9 +17,10 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.state.intervals import interval
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
+from tests.seeds import fresh
 from tests.state.helpers import op as to_request_op
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd"), pytest.mark.release("parity")]
 
 BATCH_SIZE = 500
 EDGE_CASE_KEYS = [b"a", b"a\0", b"aa", b"ab", b"\0", b"\xff", b"\xff\xff"]
@@ -267,12 +267,6 @@ def _count_operations(result: Message | tuple[str, str]) -> int:
     return 1 + sum(_count_operations(getattr(item, str(item.WhichOneof("response")))) for item in result.responses)
 
 
-@pytest.mark.parametrize(
-    ("operations", "seed"), [(4_000, 1), pytest.param(200_000, 2, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
-)
-def test_responses_match_etcd(tmp_path: Path, operations: int, seed: int) -> None:
-    for attempt in range(3):
-        with suppress(ServerTimeout):  # the machine stalled; retry with empty stores
-            _compare_servers(tmp_path / str(attempt), operations=operations, seed=seed)
-            return
-    pytest.fail("a server timed out in every attempt")
+@pytest.mark.parametrize("seed", [fresh("parity")])
+def test_responses_match_etcd(tmp_path: Path, seed: int) -> None:
+    _compare_servers(tmp_path, operations=8_000, seed=seed)

@@ -23,7 +23,10 @@ UNKNOWN_ID = 99
 
 with_both_programs = pytest.mark.parametrize(
     "program",
-    [ETCD_COMPATIBLE_COMMAND, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))],
+    [
+        ETCD_COMPATIBLE_COMMAND,
+        pytest.param(("etcd",), marks=[pytest.mark.needs("etcd"), pytest.mark.release("parity")]),
+    ],
     ids=["kvstore", "etcd"],
 )
 
@@ -106,6 +109,7 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
 
 
 @pytest.mark.needs("etcd")
+@pytest.mark.release("parity")
 def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
     outcomes = []
     with unstarted_nodes(tmp_path, count=1) as nodes:

@@ -13,10 +13,11 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
+from tests.seeds import fresh
 from tests.state.helpers import delete, put, txn
 from tests.waiting import WAIT_S, until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd"), pytest.mark.release("parity")]
 
 KEYS = [b"a", b"aa", b"b", b"\xff", b"\0"]
 RANGE_ENDS = [b"", b"", b"\0", b"aa", b"b", b"c", b"a", b"\xff\xff"]
@@ -114,8 +115,8 @@ def random_requests(rng: Random, *, revision: int) -> list[Message]:
     return requests
 
 
-async def compare(endpoints: list[str], *, seeds: int) -> None:
-    for seed in range(seeds):
+async def compare(endpoints: list[str], *, seeds: range) -> None:
+    for seed in seeds:
         theirs, ours = servers = [WatchStream(endpoint) for endpoint in endpoints]
         for request in random_requests(Random(seed), revision=await theirs.revision()):
             if isinstance(request, rpc.CompactionRequest) or request in CANCELS:
@@ -160,8 +161,9 @@ async def check_requested_progress(endpoint: str) -> None:
     await server.close()
 
 
-def test_watch_responses_match_etcd(tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", [fresh("parity")])
+def test_watch_responses_match_etcd(tmp_path: Path, seed: int) -> None:
     with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
-        asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=2))
+        asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=range(seed, seed + 2)))
         for endpoint in (their_server.endpoint, our_server.endpoint(1)):
             asyncio.run(check_requested_progress(endpoint))

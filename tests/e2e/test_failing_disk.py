@@ -42,13 +42,13 @@ def wait_for_exit(cluster: LocalCluster, node_id: int) -> str:
     [
         ("sync acceptor.db-wal", "cannot write"),
         ("truncate acceptor.db", "cannot write"),
-        pytest.param("write acceptor.db-wal", "cannot write", marks=pytest.mark.soak),
-        pytest.param("sync high-water", "cannot write", marks=pytest.mark.soak),
-        pytest.param("write high-water", "cannot write", marks=pytest.mark.soak),
-        pytest.param("shorten high-water", "cannot write", marks=pytest.mark.soak),
-        pytest.param("write state.db", "cannot use the state", marks=pytest.mark.soak),
-        pytest.param("sync state.db", "cannot use the state", marks=pytest.mark.soak),
-        pytest.param("truncate state.db", "cannot use the state", marks=pytest.mark.soak),
+        pytest.param("write acceptor.db-wal", "cannot write", marks=pytest.mark.release("faults")),
+        pytest.param("sync high-water", "cannot write", marks=pytest.mark.release("faults")),
+        pytest.param("write high-water", "cannot write", marks=pytest.mark.release("faults")),
+        pytest.param("shorten high-water", "cannot write", marks=pytest.mark.release("faults")),
+        pytest.param("write state.db", "cannot use the state", marks=pytest.mark.release("faults")),
+        pytest.param("sync state.db", "cannot use the state", marks=pytest.mark.release("faults")),
+        pytest.param("truncate state.db", "cannot use the state", marks=pytest.mark.release("faults")),
     ],
 )
 def test_io_error_stops_node(
@@ -116,7 +116,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
     check_test_keys_on_all_nodes(cluster, value=0)
 
 
-@pytest.mark.soak
+@pytest.mark.release("faults")
 def test_io_error_during_snapshot_install(short_log_retention_cluster: LocalCluster, disk: FailingDisk) -> None:
     """An I/O error in a downloaded snapshot only discards the download. Failing to replace state.db is fatal."""
     cluster = short_log_retention_cluster

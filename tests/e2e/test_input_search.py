@@ -147,7 +147,8 @@ def send(stack: ExitStack, entrance: Entrance, data: bytes, *, connections: int,
     return sum(sent.values())
 
 
-@pytest.mark.parametrize("examples", [6, pytest.param(400, marks=pytest.mark.soak)])
+@pytest.mark.release("fuzzers")
+@pytest.mark.search
 @pytest.mark.parametrize(
     "name",
     [
@@ -160,15 +161,13 @@ def send(stack: ExitStack, entrance: Entrance, data: bytes, *, connections: int,
         "metrics-http",
     ],
 )
-def test_no_input_blocks_the_loop_or_exceeds_the_memory_limit(cluster, name, examples):
+def test_no_input_blocks_the_loop_or_exceeds_the_memory_limit(cluster, name):
     node = cluster.target(1)
     entrance = find_entrance(name, node)
     results = {"blocked_s": [], "growth_bytes": [], "growth_per_byte": []}
 
     @settings(
-        max_examples=examples,
-        derandomize=examples < 100,
-        database=None,
+        max_examples=25,
         phases=(Phase.generate, Phase.target),
         suppress_health_check=list(HealthCheck),
     )

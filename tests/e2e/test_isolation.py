@@ -1,7 +1,7 @@
 """One caller floods the leader of a cluster with TLS and passwords, and nobody else is harmed.
 
-The bystander's latency is left to the `isolation` benchmarks, because a test may share its machine. The slow suite
-runs one flood of each kind, and the soak tests run them all.
+The bystander's latency is left to the `isolation` benchmarks, because a test may share its machine. The release
+check runs every flood briefly, and then, as long as it has time, one that a seed picks for much longer.
 """
 
 import asyncio
@@ -20,14 +20,14 @@ from benchmarks.isolation.clusters import PasswordKvStoreCluster
 from benchmarks.isolation.floods import FLOODS, MORE_FLOODS
 from kvstore.net.ports import HOST
 from tests.client.cli.runner import COMMAND
+from tests.seeds import fresh
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 MEMORY_LIMIT = 128 << 20
-SOAK_S = 30  # memory that is freed too late takes this long to pile up
+LONG_S = 30  # memory that is freed too late takes this long to pile up
 SLOW_WRITES = {"unread-writes", "large-txns"}  # heartbeats wait for their longest step, as SECURITY.md says
-# Parsing and memory before login; then a user's writes, long reads, shared work, and unread responses and events.
-ONE_OF_EACH_KIND = ("tiny-chunks", "unfinished-calls", "puts", "ranges", "watches", "unread-ranges", "unread-watches")
+ALL_FLOODS = list(FLOODS | MORE_FLOODS)
 # Responses whose size the request does not show, and streams that keep state.
 HARD_TO_CHARGE = ("unread-writes", "observers")
 
@@ -59,14 +59,20 @@ def audit_bytes(cluster: PasswordKvStoreCluster) -> int:
     return sum(path.stat().st_size for i in cluster.node_ids for path in cluster.node_dir(i).glob("audit.log*"))
 
 
-@pytest.mark.parametrize(
-    ("flood", "flood_s"),
-    [
-        *((name, 2) for name in ONE_OF_EACH_KIND),
-        *(pytest.param(name, SOAK_S, marks=pytest.mark.soak) for name in FLOODS | MORE_FLOODS),
-    ],
-)
-def test_flood_harms_nobody_else(request, flood, flood_s):
+@pytest.mark.release("floods")
+@pytest.mark.parametrize("flood", ALL_FLOODS)
+def test_flood_harms_nobody_else(request, flood):
+    check_flood(request, flood, flood_s=2)
+
+
+@pytest.mark.parametrize("seed", [fresh("floods")])
+def test_long_flood_harms_nobody_else(request, seed):
+    flood = ALL_FLOODS[seed % len(ALL_FLOODS)]
+    print(f"flood: {flood}")
+    check_flood(request, flood, flood_s=LONG_S)
+
+
+def check_flood(request: pytest.FixtureRequest, flood: str, *, flood_s: float) -> None:
     cluster = request.getfixturevalue("patient_cluster" if flood in SLOW_WRITES else "cluster")
     audit_bytes_before = audit_bytes(cluster)
     result = bystander.measure(cluster, flood, quiet_s=0.05, flood_s=flood_s, patience=10)

@@ -62,7 +62,7 @@ class Contender:
         await release(lock.UnlockRequest(key=owner.key).SerializeToString(), timeout=WAIT_S)
 
 
-@pytest.mark.soak
+@pytest.mark.release("kills")
 async def test_lock_service_is_exclusive_across_leader_kills(cluster: LocalCluster) -> None:
     contenders = [Contender(cluster.endpoints, number % 3) for number in range(CONTENDERS)]
     tasks = [asyncio.create_task(contender.contend()) for contender in contenders]

@@ -16,7 +16,7 @@ from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 
 # The real timeouts are the point, so this needs an idle machine. tests/replica/requests/test_applier.py checks the
 # same on a virtual clock.
-pytestmark = [pytest.mark.e2e, pytest.mark.soak]
+pytestmark = [pytest.mark.e2e, pytest.mark.release("long-operations")]
 
 KEYS = 200_000
 KEY_RANGE = (b"k/", b"k0")

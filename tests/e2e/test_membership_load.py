@@ -7,7 +7,7 @@ import signal
 import time
 from collections import Counter
 from pathlib import Path
-from random import Random
+from random import Random, shuffle
 
 import pytest
 from kvclient import AsyncClient, Client
@@ -24,6 +24,7 @@ from tests.e2e.clusters import (
     run_cluster,
 )
 from tests.e2e.mixed_load import MixedLoad
+from tests.seeds import fresh
 from tests.sim.linearizability.without_logs import check
 from tests.waiting import WAIT_S, block_until
 
@@ -52,7 +53,7 @@ class MembershipAwareLoad(MixedLoad):
 
     def _connect(self, node_id: int) -> AsyncClient:
         endpoints = self._cluster.endpoints
-        Random().shuffle(endpoints)
+        shuffle(endpoints)
         return AsyncClient(endpoints, timeout=WAIT_S, refresh_members=0.5)
 
 
@@ -151,15 +152,15 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
     return point
 
 
-@pytest.mark.parametrize("count", [6, pytest.param(100, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
-def test_replacements_survive_kills(tmp_path: Path, count: int) -> None:
-    rng, kills = Random(count), Counter[str]()
+@pytest.mark.parametrize("seed", [fresh("kills")])
+def test_replacements_survive_kills(tmp_path: Path, seed: int) -> None:
+    rng, kills = Random(seed), Counter[str]()
     with run_cluster(tmp_path, flags=FAST_FAILOVER) as cluster:
         with MembershipAwareLoad(cluster, pause_s=0.1) as load:
-            for number in range(count):
+            for victim in VICTIMS:
                 load.wait_for_progress(requests=30)
                 node_id = rng.choice(cluster.node_ids)
-                kills[replace_with_kill(cluster, node_id, VICTIMS[number % len(VICTIMS)], rng)] += 1
+                kills[replace_with_kill(cluster, node_id, victim, rng)] += 1
             load.wait_for_progress()
         check_history(cluster, load)
     print(f"kills: {dict(sorted(kills.items()))}")

@@ -14,6 +14,7 @@ from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import compile_preload_library, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
+from tests.seeds import fresh
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
@@ -63,10 +64,8 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
     return blocks_lost
 
 
-# Each outage compares whole files, which keep growing. Several clusters therefore share the soak's 200 outages.
-@pytest.mark.parametrize(
-    ("outages", "seed"), [(4, 1), *(pytest.param(40, seed, marks=pytest.mark.soak) for seed in range(2, 7))]
-)
+# Each outage compares whole files, which keep growing. More outages therefore come from more seeds.
+@pytest.mark.parametrize(("seed", "outages"), [fresh("power-losses", 12)])
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
     rng, shadow_dir = Random(seed), tmp_path / "synced"
     for node_id in (1, 2, 3):

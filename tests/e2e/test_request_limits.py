@@ -80,7 +80,7 @@ def test_nospace_alarm_for_member_zero(nodes: dict[int, Node]) -> None:
     nodes[LOW].put_test_key("value")
 
 
-@pytest.mark.parametrize("size", [9_000_000, pytest.param((32 << 20) - 100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", [9_000_000, pytest.param((32 << 20) - 100, marks=pytest.mark.release("scale"))])
 def test_raised_size_limit(nodes: dict[int, Node], size: int) -> None:
     with pytest.raises(grpc.RpcError, match="request is too large"):
         nodes[DEFAULT].put_test_key("x" * 1_800_000)

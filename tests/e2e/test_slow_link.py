@@ -85,11 +85,11 @@ async def catch_up(hosts: list[Host], directory: Path, case: Case) -> tuple[floa
     "case",
     [
         pytest.param(Case(4, 8, 400, 2, 20_000), marks=pytest.mark.slow, id="small"),
-        pytest.param(Case(20, 24, 400, 7, 100_000), marks=pytest.mark.soak, id="24 Mbit/s"),
-        pytest.param(Case(20, 24, 400, 7, 4_000), marks=pytest.mark.soak, id="small values"),
-        pytest.param(Case(14, 8, 400, 2, 1_400_000), marks=pytest.mark.soak, id="large values"),
-        pytest.param(Case(4, 4, 3000, 1, 20_000), marks=pytest.mark.soak, id="long queue"),
-        pytest.param(Case(10, 24, 20, 7, 100_000), marks=pytest.mark.soak, id="short queue"),
+        pytest.param(Case(20, 24, 400, 7, 100_000), marks=pytest.mark.release("faults"), id="24 Mbit/s"),
+        pytest.param(Case(20, 24, 400, 7, 4_000), marks=pytest.mark.release("faults"), id="small values"),
+        pytest.param(Case(14, 8, 400, 2, 1_400_000), marks=pytest.mark.release("faults"), id="large values"),
+        pytest.param(Case(4, 4, 3000, 1, 20_000), marks=pytest.mark.release("faults"), id="long queue"),
+        pytest.param(Case(10, 24, 20, 7, 100_000), marks=pytest.mark.release("faults"), id="short queue"),
     ],
 )
 def test_follower_catches_up_with_little_sent_twice(tmp_path: Path, case: Case) -> None:

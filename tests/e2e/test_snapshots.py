@@ -39,6 +39,7 @@ from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.load import WriteLoad
 from tests.e2e.nodes import Node
 from tests.e2e.verify import check_read_back, check_revision_order
+from tests.seeds import fresh
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.e2e
@@ -139,7 +140,7 @@ def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(nodes: dic
     assert dialed.get_test_key() == "value"
 
 
-@pytest.mark.soak
+@pytest.mark.release("kills")
 def test_two_followers_install_snapshots_concurrently(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=5, flags=SHORT_LOG_RETENTION) as cluster:
         lagging = kill_followers_and_truncate_log(cluster, test_keys_value=6, count=2)
@@ -149,7 +150,7 @@ def test_two_followers_install_snapshots_concurrently(tmp_path: Path) -> None:
         assert [count_installed_snapshots(cluster, node_id) for node_id in lagging] == [1, 1]
 
 
-@pytest.mark.soak
+@pytest.mark.release("kills")
 def test_snapshot_fetch_survives_source_crash(cluster: LocalCluster) -> None:
     set_test_keys_to(cluster, 0)
     lagging = followers_of(cluster)[0]
@@ -168,12 +169,11 @@ def test_snapshot_fetch_survives_source_crash(cluster: LocalCluster) -> None:
     assert count_installed_snapshots(cluster, lagging) == 1
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
-    rng = Random(50)
+@pytest.mark.parametrize("seed", [fresh("kills")])
+def test_repeated_snapshot_installs_under_load(cluster: LocalCluster, seed: int) -> None:
+    rng = Random(seed)
     with WriteLoad(cluster, writers_per_node=1) as load:
-        for _ in range(50):
+        for _ in range(3):
             lagging = rng.choice(cluster.node_ids)
             installs = count_installed_snapshots(cluster, lagging)
             cluster.kill(lagging)

@@ -18,6 +18,7 @@ from kvclient import Client, NotFound
 import kvstore
 from kvstore.net.ports import free_base_port
 from tests.embedded.test_open import nodes_of
+from tests.seeds import fresh
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = pytest.mark.e2e
@@ -131,7 +132,7 @@ class Life:
     ("seed", "extra_events"),
     [
         pytest.param(0, 0, marks=pytest.mark.slow),
-        *(pytest.param(seed, 15, marks=[pytest.mark.soak, pytest.mark.timeout(900)]) for seed in range(1, 6)),
+        fresh("kills", 4),
     ],
 )
 def test_life(tmp_path: Path, seed: int, extra_events: int) -> None:

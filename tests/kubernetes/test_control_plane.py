@@ -24,6 +24,7 @@ from tests.waiting import block_until
 pytestmark = [
     *NEEDS_NAMESPACES,
     pytest.mark.needs("kubeadm", "kube-apiserver", "kube-controller-manager", "kubectl", "etcd", "etcdctl"),
+    pytest.mark.release("kubernetes"),
 ]
 
 CONTROLLERS = ("deployment", "replicaset", "serviceaccount", "namespace")
@@ -37,10 +38,8 @@ def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kubeadm
         yield KubeadmMembers(tmp_path / "members", network)
 
 
-@pytest.mark.parametrize("count", [PAGE_SIZE + 100, pytest.param(2000, marks=pytest.mark.soak)])
-def test_control_plane_survives_leader_kill_replacement_and_compaction(
-    members: KubeadmMembers, tmp_path: Path, count: int
-) -> None:
+def test_control_plane_survives_leader_kill_replacement_and_compaction(members: KubeadmMembers, tmp_path: Path) -> None:
+    count = 2 * PAGE_SIZE + 100
     members.start_kvstore()
     # Without snapshots in its cache, the apiserver reads every page after the first from the store.
     flags = ("--feature-gates=ListFromCacheSnapshot=false", "--etcd-compaction-interval=0")
@@ -97,7 +96,6 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(
         assert count_and_revision(members, "/registry/configmaps/test/")["Count"] == 0
 
 
-@pytest.mark.soak
 def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) -> None:
     """Follows the steps of the guide "Migrate from etcd"."""
 

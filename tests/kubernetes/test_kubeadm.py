@@ -28,6 +28,7 @@ def network_namespace(*addresses: str) -> Iterator[tuple[str, ...]]:
 
 
 @pytest.mark.needs("kubeadm", "etcdctl", "curl", "ip", "unshare", "nsenter")
+@pytest.mark.release("kubernetes")
 def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
     # The second member's name sorts first, which must not change the first member's id.
     first = kubeadm_container(tmp_path, "cp2", "192.0.2.1")

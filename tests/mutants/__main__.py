@@ -101,7 +101,7 @@ class _PytestRun:
         self.failed_test = ""
         self.error: BaseException | None = None
         self.output = io.StringIO()
-        flags = ["-xq", "--tb=no", "--assert=plain", "-p", "no:cacheprovider", "-m", "not soak"]  # skips soak tests
+        flags = ["-xq", "--tb=no", "--assert=plain", "-p", "no:cacheprovider", "-m", "not release"]
         with redirect_stdout(self.output):
             self.status = pytest.main([*flags, *(f"{ROOT}/{test}" for test in tests)], plugins=[self])
 

@@ -22,7 +22,7 @@ def test_every_mutant_applies() -> None:
         mutant.validate()
 
 
-@pytest.mark.slow
+@pytest.mark.release("mutants")
 @pytest.mark.parametrize("mutant", [mutant for mutant in MUTANTS if not mutant.test], ids=_id)
 def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
     """The seed that `python -m tests.mutants` saved is tried first. If it misses the bug, other seeds are searched."""

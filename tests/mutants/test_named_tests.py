@@ -9,10 +9,10 @@ import pytest
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import ROOT
 
-_PARTS = 2  # each stays far below the time limit of a test
+_PARTS = 8  # an interrupted release check repeats only one
 
 
-@pytest.mark.slow
+@pytest.mark.release("mutants")
 @pytest.mark.parametrize("part", range(_PARTS))
 def test_named_tests_catch_their_mutants(part: int) -> None:
     descriptions = [

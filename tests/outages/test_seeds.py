@@ -1,4 +1,4 @@
-"""A fixed few seeds of the search. `make outages` tries new ones."""
+"""A fixed few seeds of the search. `python -m tests.outages` and the release check try new ones."""
 
 from pathlib import Path
 

@@ -55,7 +55,8 @@ def test_solution_is_harmless_with_every_rule_on(rule):
 
 
 @pytest.mark.parametrize(
-    "rule", [pytest.param(rule, marks=() if rule is Rule.MAJORITY else pytest.mark.soak) for rule in Rule]
+    "rule",
+    [pytest.param(rule, marks=() if rule is Rule.MAJORITY else pytest.mark.release("exhaustive")) for rule in Rule],
 )
 def test_search_finds_nothing_shorter(rule):
     assert len(solve(rule)) == len(solution(rule))

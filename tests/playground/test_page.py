@@ -15,6 +15,7 @@ from playground.rules import Rule
 from playground.run import MOVES_MAX, Setup
 from tests.docs.pages import ROOT
 from tests.playground.site import needs_pyodide
+from tests.seeds import seeds
 
 
 def view(fragment: str) -> dict:
@@ -41,7 +42,7 @@ def click_at_random(seed: int, setup: Setup) -> list[str]:
     return moves
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(range(8), "generated", per_run=16))
 def test_play_brings_all_nodes_to_one_log_after_any_clicks(seed):
     setup = Setup(size=5 if seed & 1 else 3, syncs_by_hand=bool(seed & 2))
     repairs = [f"{verb}.{node + 1}" for verb in ("restart", "reconnect") for node in range(setup.size)]

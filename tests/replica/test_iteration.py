@@ -12,7 +12,6 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.replica.steps import AppendLog, Respond, Send, SyncLog
 from tests.replica.cluster import Cluster, put
-from tests.seeds import seeds
 
 STEP_ORDER = "((Send )?(AppendLog )?(ReadLog )*(SyncLog )?(Respond )?(ReportLeadership )?(CheckpointState )?)+"
 
@@ -79,7 +78,7 @@ def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(range(6), in_ci=3))
+@pytest.mark.parametrize("seed", range(3))
 def test_step_order_holds_under_random_load(seed: int) -> None:
     # With only two slots cached in memory, catching up a follower requires a `ReadLog` step.
     cluster = Cluster(seed=seed, paxos={"cached_slots_max": 2, "inflight_slots_max": 2})

@@ -17,7 +17,11 @@ def mutant(description: str) -> Mutant:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(s.name, marks=() if s.name == "two-values" else pytest.mark.slow) for s in COMPLETE_SCOPES]
+    "name",
+    [
+        pytest.param(s.name, marks=() if s.name == "two-values" else pytest.mark.release("exhaustive"))
+        for s in COMPLETE_SCOPES
+    ],
 )
 def test_invariants_hold_in_every_state(name: str) -> None:
     result = Explorer(SCOPES[name]).run()
@@ -25,7 +29,7 @@ def test_invariants_hold_in_every_state(name: str) -> None:
     assert result.is_complete
 
 
-@pytest.mark.slow
+@pytest.mark.release("exhaustive")
 @pytest.mark.parametrize(
     ("description", "scope", "invariant"),
     [

@@ -18,6 +18,7 @@ from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
 from kvstore.peers.transport import wire
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.fuzzing import mutate, randomize
+from tests.seeds import fresh
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
@@ -52,9 +53,9 @@ def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.soak)])
-def test_random_peer_requests_leave_the_node_serving(count, caplog):
-    rng = Random(count)
+@pytest.mark.parametrize(("seed", "count"), [(300, 300), fresh("fuzzers", 3000)])
+def test_random_peer_requests_leave_the_node_serving(seed, count, caplog):
+    rng = Random(seed)
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
         host, client_port = cluster.endpoint(1).split(":")
         port = int(client_port) + 1  # the peer port

@@ -17,6 +17,7 @@ from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
 from kvstore.net.tls.authority import ensure_certificates
 from tests.fuzzing import KEYS, NUMBERS, randomize
+from tests.seeds import fresh
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
@@ -85,9 +86,11 @@ def cluster(request) -> Iterator[InProcessCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("rounds", [3, pytest.param(40, marks=pytest.mark.slow)])
-def test_random_session_messages_leave_every_node_serving(cluster: InProcessCluster, rounds: int) -> None:
-    rng = Random(rounds)
+@pytest.mark.parametrize(
+    ("seed", "rounds"), [(3, 3), pytest.param(40, 40, marks=pytest.mark.slow), fresh("fuzzers", 40)]
+)
+def test_random_session_messages_leave_every_node_serving(cluster: InProcessCluster, seed: int, rounds: int) -> None:
+    rng = Random(seed)
     sessions: list[Open] = []
     with ExitStack() as stack:
         channels = list(map(stack.enter_context, connect(cluster)))

@@ -13,6 +13,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.state.auth import ANONYMOUS
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
+from tests.seeds import seeds
 from tests.sim.helpers import any_follower, start_world, wait, wait_for_election, wait_until_caught_up
 from tests.state.accounts import DENIED, REVOCATIONS, enable_auth
 from tests.state.helpers import grant, put
@@ -96,7 +97,7 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
+@pytest.mark.parametrize("seed", seeds([0, 1], "simulator", per_run=2))
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
     """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
     world, rng = start_world(seed=seed, **SHORT_LOG), RandomRequests(seed)

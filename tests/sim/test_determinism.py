@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.paxos.types import Payload
 from kvstore.sim import InvariantViolation, Simulation, format_event
+from tests.seeds import seeds
 
 _PRINT_TRACE_DIGEST = """
 import hashlib, sys
@@ -32,7 +33,7 @@ def _trace(seed: int, *, lines_max: float = inf) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seed", seeds([1], "simulator"))
 def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
     expected = hashlib.sha256("".join(f"{line}\n" for line in _trace(seed)).encode()).hexdigest()
     for hash_seed in ("0", "4711"):

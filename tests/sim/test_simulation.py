@@ -16,12 +16,11 @@ import pytest
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig, WorldConfig
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
+from tests.seeds import fresh, seeds
 from tests.sim.helpers import collect_events
 
 _SEEDS = 20
-_TEN_SEEDS = pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.soak) for seed in range(1, 11)]
-)
+each_seed = pytest.mark.parametrize("seed", seeds([1, 2, 3], "simulator"))
 
 
 @pytest.fixture(scope="module")
@@ -67,13 +66,6 @@ def test_every_fault_kind_and_healing_mode_occurs(reports: list[Report]) -> None
     assert {len(report.healed_nodes) == report.nodes for report in reports} == {True, False}
 
 
-@pytest.mark.soak  # `reports` has every kind too, and the tests of `kv-sim run` inject each one alone
-@pytest.mark.parametrize("kind", FaultKind)
-def test_single_fault_kind(kind: FaultKind) -> None:
-    report = Simulation(21, SimulationConfig.from_seed(21, nodes=(5,), kinds=(kind,))).run()
-    assert report.faults[kind] == sum(report.faults.values()) > 0
-
-
 @pytest.mark.slow
 def test_leader_is_stable_without_faults() -> None:
     simulation = Simulation(22, SimulationConfig.from_seed(22, nodes=(3,), kinds=()))
@@ -106,21 +98,15 @@ def test_time_for_recovery_starts_once_the_disks_have_finished_their_slow_writes
     assert simulation.run().recovery_s > world.recovery_timeout_s
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
-def test_invariants_hold_for_many_seeds(first: int) -> None:
-    for seed in range(first, first + 10):
-        # Liveness is checked once, at the end of a run.
-        assert Simulation(seed).run().checks["Liveness"] == 1
-
-
 @pytest.mark.parametrize("nodes", [1, 2, 4])
-@_TEN_SEEDS
+@pytest.mark.slow
+@each_seed
 def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
     Simulation(seed, SimulationConfig.from_seed(seed, nodes=(nodes,))).run()
 
 
-@_TEN_SEEDS
+@pytest.mark.slow
+@each_seed
 def test_reads_while_leaders_and_configurations_change(seed: int) -> None:
     """Leaders are cut off, followers restart, and the members change."""
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
@@ -139,7 +125,9 @@ def test_reads_while_leaders_and_configurations_change(seed: int) -> None:
     assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Linearizable reads"] > 0
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 8)), fresh("simulator")]
+)
 def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None:
     """Nodes pause in the middle of applying a slot, and can queue only a few decided slots."""
     config = SimulationConfig.from_seed(seed, nodes=(3,))

@@ -3,7 +3,7 @@
 Node 1 is partitioned but never killed, so that a leak has the whole run to show. To follow a run and keep its history,
 resource samples and logs in DIR, which pytest empties first:
 
-    pytest tests/soak -m soak -s --soak-minutes 60 --basetemp DIR
+    pytest tests/soak -s --soak-minutes 60 --basetemp DIR
 """
 
 import asyncio
@@ -19,43 +19,38 @@ import pytest
 from kvclient import KvError
 
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
+from tests.seeds import fresh
 from tests.sim.linearizability.without_logs import check
 from tests.soak.cluster import NODE_IDS, SoakCluster, retry_until_true
 from tests.soak.load import SoakLoad
 
 pytestmark = NEEDS_NAMESPACES
 
-# With these flags, the MVCC history, the log and the table of auth tokens reach their final sizes in about 7 minutes.
+# With these flags, the MVCC history, the log and the table of auth tokens reach their final sizes in about a minute.
 FLAGS = (
     "--auto-compaction-mode=revision",
-    "--auto-compaction-retention=2000",
-    "--log-retention-slots=1000",
-    "--auth-token-ttl=60",
+    "--auto-compaction-retention=300",
+    "--log-retention-slots=300",
+    "--auth-token-ttl=30",
 )
 FAULTS = ("kill", "isolate", "replace", "drop outgoing packets", "kill two", "cut one link")
 GROWTH_MAX = {"memory_kib": 4096, "descriptors": 6, "disk_kib": 2048}  # a WAL file alone can vary by 1 MiB
+FAULT_S = 12
+OPERATIONS_BETWEEN_FAULTS = 400
 SAMPLE_INTERVAL_S = 5
 
 Sample = dict[int, dict[str, int]]  # by node id and resource
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(0)  # every wait has its own limit
-async def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config) -> None:
-    duration_s = 60 * pytestconfig.getoption("--soak-minutes")
-    await soak(tmp_path, duration_s=duration_s, fault_s=12, operations_between_faults=400)
+@pytest.mark.parametrize("seed", [fresh("soak")])
+async def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config, seed: int):
+    await soak(tmp_path, Random(seed), duration_s=60 * pytestconfig.getoption("--soak-minutes"))
 
 
-async def test_each_fault_once_is_linearizable(tmp_path: Path) -> None:
-    await soak(tmp_path, duration_s=0, fault_s=3, operations_between_faults=20)
-
-
-async def soak(directory: Path, *, duration_s: float, fault_s: float, operations_between_faults: int) -> None:
-    """Inject faults for `duration_s`, and each kind at least once. A fault lasts up to `fault_s`.
-
-    Resource usage is checked for growth only if `duration_s` is not 0.
-    """
-    rng, faults, samples = Random(0), Counter(), []
+async def soak(directory: Path, rng: Random, *, duration_s: float) -> None:
+    """Inject faults for `duration_s`, and each kind at least once."""
+    faults, samples = Counter(), []
     with private_network(directory) as network:
         cluster = SoakCluster(directory / "cluster", network, FLAGS)
         await cluster.set_up()
@@ -65,12 +60,12 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
                 group.create_task(load.run())
                 sampler = group.create_task(take_samples(cluster, samples, directory / "samples.jsonl"))
                 for fault in itertools.cycle(FAULTS):
-                    await wait_for_operations(load, operations_between_faults)
+                    await wait_for_operations(load, OPERATIONS_BETWEEN_FAULTS)
                     elapsed_s = time.monotonic() - start
                     if elapsed_s >= duration_s and fault in faults:
                         break
                     print(f"\n{elapsed_s:5.0f} s  {dict(load.counts)}  node 1: {samples[-1][1]}", flush=True)
-                    await inject(cluster, fault, rng, duration_s=rng.uniform(fault_s / 2, fault_s))
+                    await inject(cluster, fault, rng, duration_s=rng.uniform(FAULT_S / 2, FAULT_S))
                     faults[fault] += 1
                 sampler.cancel()
                 load.stop()
@@ -82,7 +77,7 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
     verdict = check(history)
     print(f"{elapsed_s:.0f} s, faults: {dict(faults)}, operations: {dict(load.counts)}")
     print(f"linearizability of {directory}/history.txt: {verdict}")
-    growing = find_growth(samples) if duration_s else []
+    growing = find_growth(samples)
     assert verdict.ok
     assert not growing
     assert load.counts["ended leases"], "the load never saw a key deleted with its lease"

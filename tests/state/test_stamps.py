@@ -13,6 +13,7 @@ from kvstore.state.stamps import Stamp
 from kvstore.state.state_hash import EMPTY_DIGEST, StateHash
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
+from tests.seeds import seeds
 from tests.state.accounts import auth_entry, enable_auth
 from tests.state.helpers import (
     apply_batches,
@@ -99,7 +100,7 @@ def test_stamps_need_permission_to_read_the_key() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(range(3), "generated", per_run=5))
 def test_lookups_agree_with_a_model_across_compactions(seed: int) -> None:
     rng, store, keys = Random(seed), new_store(), (b"a", b"b", b"c")
     log: dict[int, tuple[bytes, bool]] = {}  # revision n is made at the time 10 n

@@ -114,7 +114,7 @@ async def send_through_other_apis(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fast_password_hashing")
-@pytest.mark.parametrize("seed", seeds(range(20), in_ci=1))
+@pytest.mark.parametrize("seed", seeds([0], "generated"))
 async def test_responses_hold_only_readable_keys(seed):
     rng, client, model, streams = RandomRequests(seed), DirectClient(), Model(), []
 

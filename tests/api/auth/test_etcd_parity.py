@@ -19,6 +19,7 @@ from kvstore.net.http2 import frames
 from tests.api.auth.direct_client import FORGED_TOKENS, DirectClient
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
 from tests.client.etcd import etcd
+from tests.seeds import fresh
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.waiting import WAIT_S
 
@@ -130,9 +131,7 @@ def reason(error: Error) -> str:
     return error.text.rpartition(": ")[2]
 
 
-@pytest.mark.parametrize(
-    ("seed", "count"), [(0, 2500), *(pytest.param(seed, 5200, marks=pytest.mark.soak) for seed in range(1, 21))]
-)
+@pytest.mark.parametrize(("seed", "count"), [(0, 2500), fresh("parity", 5200)])
 async def test_access_control_differs_from_etcd_only_as_documented(seed, count):
     # `DirectClient` calls kvstore's request handlers in this process.
     generator, client, outcomes, unexplained = RandomRequests(seed), DirectClient(), Counter(), {}

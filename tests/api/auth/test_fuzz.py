@@ -11,9 +11,10 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.api.frontend.gateway.connection import ROUTES
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.fuzzing import NUMBERS, TEXTS, mutate, randomize
+from tests.seeds import fresh
 from tests.waiting import WAIT_S
 
-short_and_long = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.soak)])
+short_and_long = pytest.mark.parametrize(("seed", "count"), [(300, 300), fresh("fuzzers", 3000)])
 
 ODD_VALUES = (None, True, [], {}, [None], [[{}]], 0.5, 1e308, float("inf"), float("nan"), 10**400, "1e999", "\ud800")
 ANONYMOUS_ONLY = {"Lock", "Campaign", "Observe", "Watch", "AuthDisable"}
@@ -54,8 +55,8 @@ async def status_of(node: SecuredNode, request: bytes, *, half_close: bool = Fal
 
 @pytest.mark.usefixtures("fast_password_hashing")
 @short_and_long
-async def test_random_json(count, caplog):
-    rng, failures = Random(count), {}
+async def test_random_json(seed, count, caplog):
+    rng, failures = Random(seed), {}
     async with secured_node() as node:
         for url, path in rng.choices(list(ROUTES.items()), k=count):
             method = node.methods[path.rpartition("/")[2]]
@@ -75,8 +76,8 @@ async def test_random_json(count, caplog):
 
 @pytest.mark.slow
 @short_and_long
-async def test_damaged_token_is_rejected(count, caplog):
-    rng = Random(count)
+async def test_damaged_token_is_rejected(seed, count, caplog):
+    rng = Random(seed)
     async with secured_node() as node:
         # A token is a secret and the log position at which it was issued. Only the secret grants access.
         secret, _, position = node.tokens["root"].encode().partition(b".")

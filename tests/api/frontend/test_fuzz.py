@@ -6,6 +6,7 @@ import pytest
 
 from tests.api.frontend.fuzz import SEED_INPUTS, fuzz_frontend
 from tests.coverage_guided import assert_fuzzer_finds_nothing
+from tests.seeds import fresh
 
 
 @pytest.mark.parametrize("clock_speed", [0, 255])
@@ -16,5 +17,6 @@ def test_seed_inputs(clock_speed):
 
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
-def test_coverage_guided(tmp_path):
-    assert_fuzzer_finds_nothing("tests.api.frontend", tmp_path, runs=500)
+@pytest.mark.parametrize(("seed", "runs"), [(1, 500), fresh("fuzzers", 2000)])
+def test_coverage_guided(tmp_path, seed, runs):
+    assert_fuzzer_finds_nothing("tests.api.frontend", tmp_path, seed=seed, runs=runs)

@@ -42,7 +42,10 @@ def tls_options(directory: Path, user: str = "root", *, valid_days: int = 1) -> 
 
 @pytest.fixture(
     scope="module",
-    params=[pytest.param("kvstore", marks=pytest.mark.slow), pytest.param("etcd", marks=pytest.mark.needs("etcd"))],
+    params=[
+        pytest.param("kvstore", marks=pytest.mark.slow),
+        pytest.param("etcd", marks=[pytest.mark.needs("etcd"), pytest.mark.release("parity")]),
+    ],
 )
 def tls_endpoint(request, certs, tmp_path_factory) -> Iterator[str]:
     """Start a server that requires client certificates, and return its endpoint."""

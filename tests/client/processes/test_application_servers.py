@@ -92,7 +92,7 @@ def test_celery_prefork_worker(client, tmp_path):
         assert int(client.get("imported-by").value) == worker.pid, "the parent must use the client before it forks"
 
 
-@pytest.mark.parametrize(("increments", "kills"), [(120, 1), pytest.param(10_000, 5, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("increments", "kills"), [(120, 1), pytest.param(2000, 5, marks=pytest.mark.release("kills"))])
 def test_eight_preloaded_workers_count_exactly_while_the_leader_is_killed(tmp_path, increments, kills):
     with (
         run_cluster(tmp_path / "cluster") as cluster,

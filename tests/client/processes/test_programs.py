@@ -22,7 +22,7 @@ def test_scenario(client, name):
     run(name, *client.endpoints)
 
 
-@pytest.mark.parametrize("calls", [40_000, pytest.param(1_000_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("calls", [40_000, pytest.param(200_000, marks=pytest.mark.release("scale"))])
 def test_memory_is_flat(client, calls):
     grown_bytes, grown_objects = map(int, run("measure_memory", *client.endpoints, str(calls)).split())
     print(f"{calls} calls: {grown_bytes} bytes, {grown_objects} objects")

@@ -25,6 +25,7 @@ from kvclient.types import KeyValue
 from tests.client.cli.runner import CliRunner
 from tests.client.recipes import holders
 from tests.client.recipes.holders import KINDS, PERMITS, call, run_block
+from tests.seeds import seeds
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import until
 
@@ -318,17 +319,15 @@ async def search(cluster: VirtualCluster, monkeypatch, directory: Path, seed: in
         await asyncio.gather(*(worker.task for worker in history.workers), return_exceptions=True)
 
 
-def seeds(count: int) -> list[Any]:
-    return [pytest.param(seed, marks=pytest.mark.slow if seed < count else pytest.mark.soak) for seed in range(40)]
-
-
 @pytest.mark.kv_cluster(nodes=1)
-@pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(range(4), "generated", per_run=2))
 async def test_holders_follow_the_model(virtual_cluster, monkeypatch, tmp_path, seed):
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=False)
 
 
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(range(2), "generated"))
 async def test_holders_follow_the_model_through_faults(virtual_cluster, monkeypatch, tmp_path, seed):
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=True)
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.client.recipes import holders
+from tests.seeds import seeds
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
 
@@ -48,10 +49,11 @@ async def call_both(reference: threading.Lock, lock: Any, method: str, *argument
 
 @pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
 @pytest.mark.parametrize("kind", ["lock", "writer", "leader"])
-async def test_lock_behaves_like_threading_lock(virtual_cluster, monkeypatch, kind, is_blocking):
+@pytest.mark.parametrize("seed", seeds([0], "generated"))
+async def test_lock_behaves_like_threading_lock(virtual_cluster, monkeypatch, kind, is_blocking, seed):
     """Three objects of two clients stand for one `threading.Lock`. Only the one that has acquired it can release it."""
     holders.treat_greenlets_as_threads(monkeypatch)
-    rng, reference, clients = random.Random(0), threading.Lock(), [virtual_cluster.client() for _ in range(2)]
+    rng, reference, clients = random.Random(seed), threading.Lock(), [virtual_cluster.client() for _ in range(2)]
     locks = [holders.create(clients[number % 2], kind, "x", 600, is_blocking=is_blocking) for number in range(3)]
     owner = None
 

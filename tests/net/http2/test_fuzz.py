@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from tests.coverage_guided import assert_fuzzer_finds_nothing
 from tests.net.http2.fuzz import SEED_INPUTS, fuzz_connection
+from tests.seeds import fresh, seeds
 
 
 @given(st.binary(max_size=300))
@@ -18,8 +19,9 @@ def test_random_bytes(data):
     fuzz_connection(data)
 
 
-def test_mutated_valid_frames():
-    rng = Random(0)
+@pytest.mark.parametrize("seed", seeds([0], "fuzzers", per_run=5))
+def test_mutated_valid_frames(seed):
+    rng = Random(seed)
     for _ in range(2000):
         data = bytearray(b"".join(rng.choices(SEED_INPUTS, k=rng.randint(1, 3))))
         for _ in range(rng.randint(0, 4)):
@@ -30,5 +32,6 @@ def test_mutated_valid_frames():
 
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
-def test_coverage_guided(tmp_path):
-    assert_fuzzer_finds_nothing("tests.net.http2", tmp_path, runs=15000)
+@pytest.mark.parametrize(("seed", "runs"), [(1, 15000), fresh("fuzzers", 60_000)])
+def test_coverage_guided(tmp_path, seed, runs):
+    assert_fuzzer_finds_nothing("tests.net.http2", tmp_path, seed=seed, runs=runs)

@@ -26,6 +26,7 @@ from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED, Unlogged, save_unlogged
+from tests.seeds import seeds
 from tests.state.helpers import collect_garbage, compact, delete, get, grant, put, revoke, run_in_one_slot
 
 ALL_KEYS = get(b"\0", b"\0")
@@ -179,8 +180,9 @@ def test_snapshot_with_other_limits_is_refused_before_its_history(store: Store, 
         write_frames(read_frames(store, path)[:2], StateLimits(sessions_max=5))
 
 
-def test_flipped_bit_never_gives_a_complete_stream(store: Store, path: Path) -> None:
-    stream, rng = encode(read_frames(store, path, frame_rows_max=1000)), Random(1)
+@pytest.mark.parametrize("seed", seeds([1], "bit-flips", per_run=10))
+def test_flipped_bit_never_gives_a_complete_stream(store: Store, path: Path, seed: int) -> None:
+    stream, rng = encode(read_frames(store, path, frame_rows_max=1000)), Random(seed)
     for offset in [*range(40), *rng.sample(range(len(stream)), 50), *range(len(stream) - 13, len(stream))]:
         damaged, decoder = bytearray(stream), FrameDecoder()
         damaged[offset] ^= 1 << rng.randrange(8)

@@ -12,7 +12,6 @@ import pytest
 
 from kvstore.paxos.follower import Follower
 from kvstore.sim.cli.connectivity import NAMED_GRAPHS, Graph, check_graph, drop_isomorphic, generate_graphs, parse_graph
-from tests.seeds import seeds
 from tests.sim.cli.helpers import kv_sim
 
 DISTINCT_GRAPHS = drop_isomorphic(generate_graphs())
@@ -49,7 +48,7 @@ def test_writable_iff_a_node_is_quorum_connected(graph: Graph) -> None:
 
 
 @pytest.mark.parametrize("name", NAMED_GRAPHS)
-@pytest.mark.parametrize("seed", seeds(range(1, 6), in_ci=2))
+@pytest.mark.parametrize("seed", [1, 2])
 def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:
     result = check_graph(NAMED_GRAPHS[name], seed)
     assert not result.error

@@ -11,7 +11,7 @@ from kvstore.sim.cli.run import RunResult
 from tests.seeds import seeds
 from tests.sim.cli.helpers import run_scenario, run_write_rounds
 
-each_seed = pytest.mark.parametrize("seed", seeds(range(1, 9), in_ci=3))
+each_seed = pytest.mark.parametrize("seed", seeds([1, 2, 3], "simulator"))
 
 
 def run_to_convergence(name: str, seed: int) -> RunResult:

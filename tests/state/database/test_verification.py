@@ -14,6 +14,7 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.sqlite import find_page_error
+from tests.seeds import seeds
 from tests.state.helpers import (
     collect_garbage,
     compact,
@@ -119,9 +120,10 @@ def load_and_verify(content: bytes) -> Store:
 
 
 @pytest.mark.slow
-def test_random_bit_flip_is_detected_or_harmless():
+@pytest.mark.parametrize("seed", seeds([6], "bit-flips"))
+def test_random_bit_flip_is_detected_or_harmless(seed):
     """Extra flips go to the first page, which holds the schema."""
-    rng = Random(6)
+    rng = Random(seed)
     store = fill(new_store())
     expected, intact = dump(store), store._connection.serialize()
     detected = 0

@@ -13,6 +13,7 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection
+from tests.seeds import seeds
 from tests.state.differential.commands import Generator
 from tests.state.differential.replicas import Replica, batch_of, run
 
@@ -27,8 +28,7 @@ def test_replicas_agree(tmp_path_factory) -> None:
             pass
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("seed", range(len(SEEDS), 300))
+@pytest.mark.parametrize("seed", seeds([], "generated", per_run=4))
 def test_replicas_agree_in_more_runs(seed: int, tmp_path) -> None:
     for _ in run(seed, 2 * SLOTS, tmp_path):
         pass

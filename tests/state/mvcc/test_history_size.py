@@ -9,6 +9,7 @@ from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES, HistorySize
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
+from tests.seeds import seeds
 from tests.state.helpers import collect_garbage, compact, crash_and_reopen, delete, grant, new_store, put, run, txn
 
 _LEASE = 1
@@ -32,7 +33,7 @@ def change(store: Store, rng: Random) -> None:
         run(store, txn(success=[put(key, bytes(rng.randrange(500)), lease=lease) for key in keys]))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(range(5), "generated", per_run=20))
 def test_size_matches_the_rows(seed: int) -> None:
     store, rng = new_store(), Random(seed)
     run(store, grant(_LEASE, 60))

@@ -21,6 +21,7 @@ from kvstore.state.mvcc.encoding import encode_record, value_of
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
+from tests.seeds import fresh
 from tests.state.helpers import (
     batch,
     collect_garbage,
@@ -180,11 +181,11 @@ def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
             detect(store)
 
 
-@pytest.mark.parametrize("flips", [100, pytest.param(10_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("seed", "flips"), [(100, 100), fresh("bit-flips", 2000)])
 @pytest.mark.parametrize("while_running", [False, True])
-def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
+def test_bit_flip_in_the_rows_never_changes_a_response(seed, flips, while_running):
     """The test does not call `verify`, so the flip must be detected while the index is loaded or by a read."""
-    store, rng = store_with_keys(70), Random(flips)
+    store, rng = store_with_keys(70), Random(seed)
     run_in_one_slot(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
     collect_garbage(store)
     reads = (

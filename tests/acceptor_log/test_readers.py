@@ -92,6 +92,7 @@ def test_views_show_slots_ballots_and_kinds(tmp_path: Path, open_reader) -> None
         assert reader.run("SELECT slot FROM accepts") == [[3]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN IMMEDIATE"])
 @pytest.mark.parametrize("closes", ["while the node runs", "last", "after the restart"])
 def test_endless_transaction_is_left_behind(tmp_path: Path, open_reader, begin: str, closes: str) -> None:
@@ -115,6 +116,7 @@ def test_endless_transaction_is_left_behind(tmp_path: Path, open_reader, begin: 
     assert slots_after_restart(tmp_path) == (98, 110)
 
 
+@pytest.mark.slow
 def test_closing_reader_leaves_the_wal_of_a_running_node(tmp_path: Path, open_reader) -> None:
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         for _ in range(2):  # before and after the log has moved to a new file
@@ -126,6 +128,7 @@ def test_closing_reader_leaves_the_wal_of_a_running_node(tmp_path: Path, open_re
             fill(log, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["nothing", "checkpoint", "restart"])
 def test_connection_first_used_after_a_swap_cannot_checkpoint(tmp_path: Path, open_reader, then: str) -> None:
     log = open_sqlite_acceptor_log(tmp_path)

@@ -85,6 +85,7 @@ def test_diverged_node_of_a_quiet_cluster_is_found_and_the_remedy_works(tmp_path
         assert not differing_hashes()
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
 def test_largest_prefix_is_named_but_not_saved(kv_cluster, kv_client, tmp_path):
     arguments = ["doctor", *kv_cluster.endpoints, f"--bundle={tmp_path / 'bundle'}", "--timeout=60"]

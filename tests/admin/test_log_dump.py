@@ -73,6 +73,7 @@ def overwrite_page(directory: Path) -> None:
     log.write_bytes(content[:start] + b"\7" * PAGE_BYTES + content[start + PAGE_BYTES :])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("corrupt", "message", "lost_records_max"),
     [

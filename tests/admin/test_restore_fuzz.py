@@ -92,6 +92,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("place", [None, FrameKind.TABLES, FrameKind.HISTORY])
 def test_backup_whose_schema_computes_is_refused(tmp_path, program, place):

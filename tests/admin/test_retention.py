@@ -28,6 +28,7 @@ def create_backups(directory: Path, *years: int, client: Client | None = None) -
     return paths
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 def test_only_old_and_partial_backups_are_deleted(kv_cluster, kv_client, tmp_path_factory) -> None:
     directory = tmp_path_factory.mktemp("backups")
@@ -58,6 +59,7 @@ def test_wrong_clock_does_not_decide_what_is_kept(kv_client, tmp_path: Path) -> 
     assert prune_backups(saved, keep=2, warn=pytest.fail) == [future]
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 def test_only_intact_backups_of_the_same_history_count(kv_cluster, kv_client, tmp_path: Path) -> None:
     good, damaged, reverted, ahead = create_backups(tmp_path, 2001, 2002, 2003, 2004, client=kv_client)

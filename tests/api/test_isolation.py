@@ -62,6 +62,7 @@ async def test_transaction_counts_towards_the_window_in_proportion_to_its_work(r
 SCANS = [get(b"k", b"l", limit=1, sort_target="MOD")] * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_",
     [

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ def with_responses(account: Account, size: int) -> Account:
     return account
 
 
+@pytest.mark.slow
 async def test_connection_that_reads_however_slowly_is_not_closed_and_delays_no_other_caller():
     node = Node(memory_max=100 * MB)
     other, neighbour = node.connect("other"), node.connect("user")

@@ -143,6 +143,7 @@ async def test_clients_of_a_leader_with_a_slow_disk_are_served(
     assert cluster.leader == leader
 
 
+@pytest.mark.slow
 async def test_paused_program_with_large_reads_delays_only_itself():
     scheduler = Scheduler(memory_max=32 * MB)
     async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
@@ -279,6 +280,7 @@ async def test_client_is_read_while_its_window_updates_are_behind_its_uploads():
         await reader.readexactly(8 * MB - 60_000)
 
 
+@pytest.mark.slow
 async def test_one_connection_with_more_requests_than_fit_is_refused_none():
     scheduler = unhurried(memory_max=64 * MB)
     async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
@@ -290,6 +292,7 @@ async def test_one_connection_with_more_requests_than_fit_is_refused_none():
         await read_late(socket, asyncio.gather(*writes))
 
 
+@pytest.mark.slow
 async def test_idle_streams_keep_neither_their_last_request_nor_their_last_response(tmp_path):
     async with VirtualCluster(tmp_path, nodes=1) as cluster, AsyncExitStack() as stack:
         clients, sizes = [cluster.client() for _ in range(16)], []
@@ -309,6 +312,7 @@ async def test_idle_streams_keep_neither_their_last_request_nor_their_last_respo
         await until(lambda: cluster.server(1)._scheduler.held_bytes < 4 * MB)
 
 
+@pytest.mark.slow
 async def test_watches_may_fill_the_node_and_further_ones_wait_while_everything_else_goes_on():
     scheduler, created = unhurried(memory_max=4 * MB), []
     watch = WatchRequest(create_request={"key": b"w"})

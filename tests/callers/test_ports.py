@@ -64,6 +64,7 @@ async def test_call_that_arrives_with_its_reset_starts_no_task(monkeypatch, meth
         assert not tasks
 
 
+@pytest.mark.slow
 async def test_events_wait_while_their_connection_does_not_read():
     scheduler = Scheduler(memory_max=24 << 20, clock=lambda: 0.0)
     create = grpc_message(WatchRequest(create_request={"key": b"a"}).SerializeToString())

@@ -62,6 +62,7 @@ def directory(template: Path, tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
+@pytest.mark.slow
 def test_check_passes_on_intact_directory(directory: Path) -> None:
     result = admin("check", directory, "-o", "json")
     assert result.exit_code == 0
@@ -173,6 +174,7 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     assert {name: after.get(name) for name in before} == before
 
 
+@pytest.mark.slow
 def test_salvage_replays_unapplied_log(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=WAIT_S) as client:
@@ -236,6 +238,7 @@ def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) ->
     assert (result.exit_code, "is not empty" in result.output) == (3, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "revision", "compacted"),
     [

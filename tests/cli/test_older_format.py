@@ -36,6 +36,7 @@ def contents(directory: Path) -> dict[str, object]:
     return {p.name: (p.stat().st_mode, p.stat().st_mtime_ns, p.is_file() and p.read_bytes()) for p in paths}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -183,6 +183,7 @@ def test_at_most_one_cluster_forms(follow, monkeypatch, first_seed: int) -> None
     assert complete > len(seeds) / 10, "too few runs form a cluster to show anything"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("places", [(1, 2, 3), (3, 1, 2), (10, 9, 2, 1, 3)])
 @pytest.mark.parametrize("host", ["{ip}", "0.0.0.0"])
 @pytest.mark.parametrize(

@@ -86,6 +86,7 @@ def follow(config_or_exit_status, capsys, monkeypatch) -> Callable[..., list[Ser
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_spelling_leads_to_the_right_cluster(follow, layout: str, size: int) -> None:
@@ -106,6 +107,7 @@ def test_every_spelling_leads_to_the_right_cluster(follow, layout: str, size: in
     assert len(set().union(*ports_by_node.values())) == 2 * size, "each node has two ports of its own"
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_no_mix_of_lists_forms_a_wrong_cluster(data: st.DataObject) -> None:
     """Each node lists all nodes or the others, in any order and with or without ids."""

@@ -85,6 +85,7 @@ def test_locks_with_nested_names_are_separate(kv):
         assert not semaphore.acquire()
 
 
+@pytest.mark.slow
 def test_with_raises_and_acquire_returns_false_wherever_the_timeout_was_given(kv):
     for brief in (0, timedelta(milliseconds=1)):  # too short for a request, which has the client's timeout instead
         for create in (
@@ -115,6 +116,7 @@ def test_negative_wait_is_an_error(kv):
                 wait(timeout=-2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ttl", "seconds"), [(60.0, 60), (60.2, 61), (MINUTE, 60)])
 def test_ttl_is_rounded_up_to_seconds(kv, ttl, seconds):
     kv.put("put", "", ttl=ttl)
@@ -178,6 +180,7 @@ def test_get_many_keeps_the_order_and_one_revision(kv, monkeypatch):
         kv.get_many("key")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "old", "new", "stored"),
     [
@@ -232,6 +235,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("values", [JSON, TEXT, Codec(str, lambda raw: str(int(raw)))], ids=["json", "text", "own"])
 def test_typed_namespace_can_be_read_while_it_holds_something(kv, values, holder):

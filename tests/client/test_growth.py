@@ -45,6 +45,7 @@ def public_calls() -> dict[CodeType, str]:
     return calls
 
 
+@pytest.mark.slow
 def test_every_public_call_is_used(cluster):
     missing = public_calls()
     assert "Client.put" in missing.values()

@@ -213,6 +213,7 @@ def test_rejections_preserve_the_server_message(client, server):
     assert server.proposed_writes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "kind"),
     [

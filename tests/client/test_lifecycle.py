@@ -24,6 +24,7 @@ from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until, until
 
 
+@pytest.mark.slow
 def test_threads_share_a_client(server, connect):
     client = connect(server.endpoint, timeout=WAIT_S)
     barrier = threading.Barrier(16)
@@ -164,6 +165,7 @@ def test_cancellation_takes_precedence_over_close(server, loop):
     loop.run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [True, False])
 def test_calls_from_a_loop_for_each_request_are_applied_or_refused(pipelined):
     """Flask runs its async views this way."""
@@ -211,6 +213,7 @@ assert type(theirs) is not type(ours)
         run_python(program)
 
 
+@pytest.mark.slow
 def test_client_does_not_import_the_server():
     run_python("import sys, kvclient, kvclient.cli; assert not [m for m in sys.modules if m.startswith('kvstore')]")
 
@@ -267,6 +270,7 @@ with kvclient.Client(sys.argv[1], timeout=60) as client:
 """
 
 
+@pytest.mark.slow
 def test_background_threads_block_signals(server):
     assert run_python(SIGTERM_SCRIPT, server.endpoint) == "SIGTERM\n"
 
@@ -282,6 +286,7 @@ with kvclient.Client(sys.argv[1], timeout=60) as client:
 """
 
 
+@pytest.mark.slow
 def test_signal_delivered_to_another_thread_still_interrupts(server):
     assert run_python(THREAD_SIGNAL_SCRIPT, server.endpoint) == "interrupted\n"
 

@@ -42,6 +42,7 @@ def commands(monkeypatch) -> list[str]:
     return kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 async def test_write_with_a_ttl_is_one_command(virtual_cluster, commands, write):
     async with AsyncClient(virtual_cluster.endpoints) as client:
@@ -50,6 +51,7 @@ async def test_write_with_a_ttl_is_one_command(virtual_cluster, commands, write)
         assert (lease.granted_ttl_s, lease.keys, commands) == (TTL_S, (b"k",), ["txn"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LOCKS)
 async def test_free_lock_takes_one_command_each_way(virtual_cluster, commands, kind):
     async with AsyncClient(virtual_cluster.endpoints) as client:
@@ -103,6 +105,7 @@ async def test_unary_write_with_a_ttl_keeps_its_lease_if_the_response_is_lost(vi
         assert await client.get("k") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=3)
 async def test_acquisition_that_is_applied_after_its_timeout_is_undone(virtual_cluster):
     async with virtual_cluster.client(virtual_cluster.leader, timeout=0.1) as client:

@@ -111,6 +111,7 @@ def test_blocking_object_is_in_effect_or_has_no_truth_value(blocking_client, nam
         assert_not_in_effect(thing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BLOCKS)
 async def test_asyncio_object_is_in_effect_or_has_no_truth_value(virtual_cluster, name):
     client = virtual_cluster.client()
@@ -165,6 +166,7 @@ def test_campaign_without_with_elects_one_leader(connect, server):
     assert second.leader().value == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Lease", "Leadership"])
 async def test_block_does_not_run_on_a_lease_that_was_lost_before_it(virtual_cluster, name):
     client = virtual_cluster.client()

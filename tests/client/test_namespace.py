@@ -24,6 +24,7 @@ def keys(kvs) -> list[bytes]:
     return [kv.key for kv in kvs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "outside"), [(b"m/", [b"a", b"m", b"m0"]), (b"m\xff", [b"m\xfe", b"n"]), (b"\xff", [b"a"]), (b"", [])]
 )

@@ -77,6 +77,7 @@ def txn_of_puts(operations: int) -> rpc.TxnRequest:
     return txn(success=[put(b"many/%d" % number, b"x") for number in range(operations)])
 
 
+@pytest.mark.slow
 def test_empty_keys(channel: grpc.Channel) -> None:
     for method, request in [
         ("KV/Put", put(b"", b"x")),
@@ -88,6 +89,7 @@ def test_empty_keys(channel: grpc.Channel) -> None:
         assert error_of(channel, method, request) == (INVALID, "etcdserver: key is not provided")
 
 
+@pytest.mark.slow
 def test_request_size_limit(channel: grpc.Channel) -> None:
     for size in (REQUEST_BYTES_MAX - 1, REQUEST_BYTES_MAX):
         call_rpc(channel, "KV/Put", put_of_size(size))
@@ -133,6 +135,7 @@ def test_malformed_protobuf(channel: grpc.Channel, method: str) -> None:
         assert text.startswith("grpc: error unmarshalling request: ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["KV/Unknown", "Unknown/Put", ""])
 def test_unknown_methods(channel: grpc.Channel, method: str) -> None:
     assert error_of(channel, method, b"")[0] is grpc.StatusCode.UNIMPLEMENTED
@@ -147,6 +150,7 @@ def test_binary_keys_and_values(channel: grpc.Channel) -> None:
         call_rpc(channel, "KV/DeleteRange", rpc.DeleteRangeRequest(key=key))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", ["client", "peer"])
 @pytest.mark.parametrize(
     "data",
@@ -267,6 +271,7 @@ def test_health_service(channel: grpc.Channel) -> None:
         assert response.status == health_pb2.HealthCheckResponse.SERVING
 
 
+@pytest.mark.slow
 def test_reflection_lists_services(channel: grpc.Channel) -> None:
     stub = reflection_pb2_grpc.ServerReflectionStub(channel)
     request = reflection_pb2.ServerReflectionRequest(list_services="")

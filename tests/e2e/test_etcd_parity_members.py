@@ -121,6 +121,7 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
         assert actual == expected
 
 
+@pytest.mark.slow
 @with_both_programs
 def test_data_directory_that_anyone_may_write_keeps_the_files_private(tmp_path: Path, program: Sequence[str]) -> None:
     """The top of a tmpfs has that mode."""
@@ -138,6 +139,7 @@ def test_data_directory_that_anyone_may_write_keeps_the_files_private(tmp_path: 
             assert node.get_test_key() == "value"
 
 
+@pytest.mark.slow
 @with_both_programs
 def test_member_with_data_takes_a_new_name(tmp_path: Path, program: Sequence[str]) -> None:
     with unstarted_nodes(tmp_path, count=2) as nodes:

@@ -245,6 +245,7 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
     two.join(node_id=2, via=one).wait_voting()
 
 
+@pytest.mark.slow
 def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
     one, two, three, *_ = nodes.values()
     peers = peer_list(one, two, three)

@@ -9,6 +9,7 @@ from examples import bank
 from kvstore import paxos
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_transfers_are_applied_once_through_a_crash(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, seed: int

@@ -52,6 +52,7 @@ def test_example_succeeds(example: ModuleType, arguments: list[str], expected_ou
     assert process.stdout.splitlines()[-1].startswith("done:")
 
 
+@pytest.mark.slow
 def test_fibonacci_rejects_too_few_terms() -> None:
     process = run_example(fibonacci, "--terms", "19")
     assert process.returncode == 2

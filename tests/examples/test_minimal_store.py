@@ -77,6 +77,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.slow
 def test_puts_survive_the_leaders_death_and_a_restart_of_all(cluster: Cluster, client: Client) -> None:
     expected = {f"key{n}": "first" for n in range(20)} | {"empty": ""}
     for key, value in expected.items():
@@ -113,6 +114,7 @@ def test_client_without_a_leader_exits_with_one_line(monkeypatch: pytest.MonkeyP
         main()
 
 
+@pytest.mark.slow
 def test_leader_without_a_majority_serves_no_get(cluster: Cluster, client: Client) -> None:
     """It cannot tell silent followers from followers that have elected another leader and changed the key."""
     client.put("key", "value")

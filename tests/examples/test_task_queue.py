@@ -105,6 +105,7 @@ def test_job_that_was_finished_after_a_worker_read_it_is_not_claimed(client, mon
     assert claim(client, slow).value == "second"
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 def test_competing_workers_run_each_job_once_unless_its_lease_ends(client) -> None:
     names, runs = [f"text{number:02}" for number in range(40)], []

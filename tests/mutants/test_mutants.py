@@ -31,6 +31,7 @@ def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("description", "command"),
     [

@@ -17,6 +17,7 @@ from tests.waiting import until
 _NARROW_BYTES_PER_S = 20_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 2])
 async def test_joining_node_fetches_its_snapshot_from_a_near_peer(slow: int, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
@@ -30,6 +31,7 @@ async def test_joining_node_fetches_its_snapshot_from_a_near_peer(slow: int, tmp
                 await cluster.settled(4)
 
 
+@pytest.mark.slow
 async def test_follower_that_falls_behind_sends_its_watches_elsewhere_until_it_has_caught_up(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         slow, writer = cluster.followers[0], cluster.client(cluster.leader)
@@ -44,6 +46,7 @@ async def test_follower_that_falls_behind_sends_its_watches_elsewhere_until_it_h
         assert await cluster.client(slow, pipelined=False).get("key") is not None
 
 
+@pytest.mark.slow
 async def test_distant_follower_that_keeps_up_stays_in_service(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         distant, writer = cluster.followers[0], cluster.client(cluster.leader)
@@ -55,6 +58,7 @@ async def test_distant_follower_that_keeps_up_stays_in_service(tmp_path: Path) -
                     assert not cluster.node(distant).health.impairments
 
 
+@pytest.mark.slow
 async def test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherited_change(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         old, (one, other) = cluster.leader, cluster.followers
@@ -68,6 +72,7 @@ async def test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherite
             assert (await change).refusal is not None
 
 
+@pytest.mark.slow
 async def test_voter_that_resumes_with_a_stalled_disk_does_not_pass_for_healthy(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         leader, (sick, healthy) = cluster.node(cluster.leader), cluster.followers
@@ -91,6 +96,7 @@ async def test_learner_that_is_cut_off_sends_its_watches_elsewhere(tmp_path: Pat
                 assert await watch.next(timeout=8) is not None
 
 
+@pytest.mark.slow
 async def test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         sick, successor = cluster.followers
@@ -101,6 +107,7 @@ async def test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leade
                 await until(lambda: cluster.node(sick).status().leader is None)
 
 
+@pytest.mark.slow
 async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: Path) -> None:
     """Its session has moved to the leader, and has the follower to go back to."""
     async with FaultyCluster(tmp_path) as cluster:

@@ -42,6 +42,7 @@ def click_at_random(seed: int, setup: Setup) -> list[str]:
     return moves
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(range(8), "generated", per_run=16))
 def test_play_brings_all_nodes_to_one_log_after_any_clicks(seed):
     setup = Setup(size=5 if seed & 1 else 3, syncs_by_hand=bool(seed & 2))
@@ -54,6 +55,7 @@ def test_play_brings_all_nodes_to_one_log_after_any_clicks(seed):
     assert set(enumerate(log)) == {(each.slot, each.value) for each in run.chosen}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("off", [*([rule] for rule in Rule), list(Rule)], ids="+".join)
 def test_page_survives_any_clicks_with_rules_off(off):
     click_at_random(1, Setup(off=frozenset(off), syncs_by_hand=Rule.SYNC in off))

@@ -45,6 +45,7 @@ async def run_node(directory, *, members=1, **settings):
         await server.crash()
 
 
+@pytest.mark.slow
 @each_protocol
 async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipelined):
     async with run_node(tmp_path) as endpoint, AsyncClient([endpoint], pipelined=pipelined, timeout=WAIT_S) as client:
@@ -76,6 +77,7 @@ async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipe
     assert metric("etcd_debugging_mvcc_keys_total") == 50
 
 
+@pytest.mark.slow
 @each_protocol
 @pytest.mark.parametrize(
     ("stage", "owner", "function", "histogram"),
@@ -111,6 +113,7 @@ async def test_slow_write_is_logged_with_its_stage(
     assert metric("grpc_server_handling_seconds_bucket", grpc_method="Put", le="0.025") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.real_clock
 async def test_starting_node_reports_its_state_and_a_blocked_event_loop(tmp_path):
     async with run_node(tmp_path, members=2) as endpoint:

@@ -49,6 +49,7 @@ def cluster(virtual_cluster: VirtualCluster) -> VirtualCluster:
 single_node = pytest.mark.kv_cluster(nodes=1)
 
 
+@pytest.mark.slow
 async def test_write_is_applied_locally_before_it_is_acknowledged(cluster: VirtualCluster) -> None:
     for node in nodes_of(cluster):
         result = await node.write(put(b"key"))
@@ -56,6 +57,7 @@ async def test_write_is_applied_locally_before_it_is_acknowledged(cluster: Virtu
     await until(lambda: len({node.store.state_hash for node in nodes_of(cluster)}) == 1)
 
 
+@pytest.mark.slow
 async def test_acknowledged_write_is_on_a_majority_of_disks(cluster: VirtualCluster) -> None:
     def count_copies() -> int:
         logs = cluster.data_dir.glob("*/acceptor.db*")
@@ -65,6 +67,7 @@ async def test_acknowledged_write_is_on_a_majority_of_disks(cluster: VirtualClus
     assert count_copies() >= 2
 
 
+@pytest.mark.slow
 async def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: VirtualCluster) -> None:
     for number, writer in enumerate(nodes_of(cluster) * 5):
         await writer.write(put(b"key", b"%d" % number))
@@ -73,11 +76,13 @@ async def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: V
             assert reader.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
 
 
+@pytest.mark.slow
 async def test_rejection_by_the_state_machine_is_raised(cluster: VirtualCluster) -> None:
     with pytest.raises(ApiError, match="etcdserver: key not found"):
         await follower_of(cluster).write(Entry(put=PutRequest(key=b"key", ignore_value=True)))
 
 
+@pytest.mark.slow
 @single_node
 async def test_batch_beyond_the_pending_limit_is_rejected_whole(cluster: VirtualCluster) -> None:
     node = cluster.node(1)
@@ -112,6 +117,7 @@ async def test_write_that_times_out_without_a_leader_fails_definitely(cluster: V
     assert not has_pending_requests(node)
 
 
+@pytest.mark.slow
 async def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: VirtualCluster, monkeypatch) -> None:
     follower = follower_of(cluster)
     send = follower._transport.send
@@ -133,6 +139,7 @@ async def retire(node: Node) -> None:
     await node.wait_for_handover()
 
 
+@pytest.mark.slow
 async def test_leadership_transfer(cluster: VirtualCluster) -> None:
     leader = cluster.node(cluster.leader)
     await retire(leader)
@@ -141,6 +148,7 @@ async def test_leadership_transfer(cluster: VirtualCluster) -> None:
     assert isinstance(await leader.write(put(b"after")), PutResponse)
 
 
+@pytest.mark.slow
 async def test_leadership_transfer_returns_on_a_follower(cluster: VirtualCluster) -> None:
     await retire(follower_of(cluster))
 
@@ -229,6 +237,7 @@ async def test_concurrent_backups_are_limited(cluster: VirtualCluster) -> None:
     assert [chunk async for chunk in node.snapshot()]
 
 
+@pytest.mark.slow
 async def test_leader_sends_a_write_before_syncing_its_own_log(cluster: VirtualCluster, monkeypatch) -> None:
     leader = cluster.node(cluster.leader)
     append, queued = leader._log.append, []

@@ -141,6 +141,7 @@ async def assert_quarantines(
         assert is_state_marked_corrupt(config.data_dir)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", READS)
 async def test_read_that_finds_corruption_fails_and_quarantines(config: ServerConfig, kind: str) -> None:
     corrupt(config)
@@ -230,6 +231,7 @@ async def test_node_is_live_but_unavailable_until_verified(
         assert rpc.RangeResponse.FromString(response).kvs[0].value == VALUE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task",
     [

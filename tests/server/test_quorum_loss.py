@@ -45,6 +45,7 @@ async def test_quorum_loss_allows_only_serializable_reads(virtual_cluster: Virtu
     assert (await cluster.client(down[0]).get("key")).value == b"newest"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [True, False])
 async def test_restarted_node_does_not_go_back(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
     """The state is committed only now and then, so the crash takes back the last of these writes."""

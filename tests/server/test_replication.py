@@ -145,6 +145,7 @@ async def test_minority_with_the_leader_cannot_read_or_write_and_catches_up(clus
     assert (await client.get("key", revision=2)).value == b"majority"
 
 
+@pytest.mark.slow
 async def test_partial_partitions_stop_only_the_node_that_hears_nothing(cluster: VirtualCluster) -> None:
     clients, leader, (one, other) = client_per_node(cluster), cluster.leader, cluster.followers
     cluster.partition(one, other)
@@ -159,6 +160,7 @@ async def test_partial_partitions_stop_only_the_node_that_hears_nothing(cluster:
     assert await value_of(clients[one], "later") == b"value"
 
 
+@pytest.mark.slow
 async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster) -> None:
     leader = cluster.leader
     with cluster.isolated(leader):
@@ -183,6 +185,7 @@ async def test_abandoned_write_stays_in_the_write_window_until_it_is_settled(clu
     assert (await client.put("key", "last")).revision == revision + 1
 
 
+@pytest.mark.slow
 async def test_client_skips_dead_endpoint(cluster: VirtualCluster) -> None:
     await cluster.kill(1)
 
@@ -215,6 +218,7 @@ async def test_lagging_follower_installs_a_snapshot(cluster: VirtualCluster, cap
 
 
 # Revision mode compacts only after the history has grown by 1,000 revisions.
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "retention", "writes"), [("periodic", "200ms", 2), ("revision", "5", 1006)])
 async def test_auto_compaction(tmp_path, mode: str, retention: str, writes: int) -> None:
     settings = {"auto_compaction_mode": mode, "auto_compaction_retention": retention}

@@ -125,6 +125,7 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
     assert "the disk is gone" in last["reason"]
 
 
+@pytest.mark.slow
 async def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) -> None:
     state = config.data_dir / "state.db"
     async with running_server(config) as (_, client):
@@ -136,6 +137,7 @@ async def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) 
     assert state.with_name("state.db.damaged").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1, secure=True)
 async def test_join_is_audited(virtual_cluster):
     await virtual_cluster.add(learner=True)

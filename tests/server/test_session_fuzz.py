@@ -86,6 +86,7 @@ def cluster(request) -> Iterator[InProcessCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "rounds"), [(3, 3), pytest.param(40, 40, marks=pytest.mark.slow), fresh("fuzzers", 40)]
 )

@@ -42,6 +42,7 @@ def pick(cluster: VirtualCluster, role: str) -> tuple[int, list[int]]:
     return node_id, [other for other in cluster.node_ids if other != node_id]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_watches_and_waiters_move_to_another_node(virtual_cluster: VirtualCluster, role: str) -> None:
     cluster = virtual_cluster
@@ -71,6 +72,7 @@ async def test_watches_and_waiters_move_to_another_node(virtual_cluster: Virtual
             await stall.__aexit__(None, None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [True, False])
 async def test_node_refuses_exactly_the_calls_that_would_wait(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
     cluster = virtual_cluster
@@ -93,6 +95,7 @@ async def test_node_refuses_exactly_the_calls_that_would_wait(virtual_cluster: V
         assert (await client.get("key")).value == b"before"
 
 
+@pytest.mark.slow
 async def test_session_leaves_the_node_before_its_own_timeout(virtual_cluster: VirtualCluster) -> None:
     """With one endpoint, as behind a load balancer, a client is very patient. It must also connect anew."""
     cluster = virtual_cluster
@@ -117,6 +120,7 @@ async def test_session_leaves_the_node_before_its_own_timeout(virtual_cluster: V
                 assert (await anext(watch)).value == b"value"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("priority", [1, 2])
 async def test_writes_resume_beside_a_slow_follower_after_each_stall(tmp_path: Path, priority: int) -> None:
     cluster = FaultyCluster(tmp_path)
@@ -142,6 +146,7 @@ async def test_writes_resume_beside_a_slow_follower_after_each_stall(tmp_path: P
                     assert cluster.leader == healthy
 
 
+@pytest.mark.slow
 async def test_long_checkpoint_fails_no_call(virtual_cluster: VirtualCluster) -> None:
     cluster = virtual_cluster
     stalled, _ = pick(cluster, "follower")
@@ -152,6 +157,7 @@ async def test_long_checkpoint_fails_no_call(virtual_cluster: VirtualCluster) ->
     assert not refusals
 
 
+@pytest.mark.slow
 async def test_write_in_progress_is_answered_after_the_stall(virtual_cluster: VirtualCluster) -> None:
     cluster = virtual_cluster
     stalled, _ = pick(cluster, "follower")
@@ -161,6 +167,7 @@ async def test_write_in_progress_is_answered_after_the_stall(virtual_cluster: Vi
     assert (await write).revision
 
 
+@pytest.mark.slow
 async def test_leadership_is_not_moved_to_a_stalled_node(virtual_cluster: VirtualCluster) -> None:
     cluster = virtual_cluster
     leader, (stalled, _) = cluster.leader, cluster.followers

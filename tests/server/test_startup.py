@@ -57,6 +57,7 @@ async def test_refused_join_names_a_remedy_that_works(tmp_path: Path) -> None:
         assert await start_and_count_members(configure()) == 2
 
 
+@pytest.mark.slow
 async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
     """With `--auto-join`, a node forms a cluster with its `--peers`, or joins theirs if they already have one."""
     async with cluster_with_auth(tmp_path) as (first, configure):
@@ -67,6 +68,7 @@ async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
         assert await start_and_count_members(replace(config, may_bootstrap=False)) == 2
 
 
+@pytest.mark.slow
 async def test_copy_from_before_the_cluster_grew_is_refused(tmp_path: Path) -> None:
     base_port = free_base_port(nodes=2)
     await start_and_count_members(node_config(tmp_path / "1", base_port))
@@ -109,6 +111,7 @@ async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.M
         assert await client.get("key")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [2, 3, 5])
 async def test_node_that_ran_alone_refuses_to_pass_for_one_of_several(tmp_path: Path, members: int) -> None:
     base_port = free_base_port(nodes=members)
@@ -119,6 +122,7 @@ async def test_node_that_ran_alone_refuses_to_pass_for_one_of_several(tmp_path: 
     assert await start_and_count_members(node_config(tmp_path, base_port)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("initial_members", [1, 2])
 async def test_last_member_restarts_with_an_outdated_list(tmp_path: Path, initial_members: int, caplog) -> None:
     async with VirtualCluster(tmp_path, nodes=initial_members) as cluster:
@@ -131,6 +135,7 @@ async def test_last_member_restarts_with_an_outdated_list(tmp_path: Path, initia
     assert any("--peers lists 2 nodes" in str(getattr(record, "reason", "")) for record in caplog.records)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["listen_peer", "advertise_peer"])
 async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, flag: str) -> None:
     address = f"127.0.0.1:{free_base_port(nodes=1) + 1}"
@@ -147,6 +152,7 @@ async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, 
     assert await start_and_count_members(advised) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["", "1=", "{}="])
 async def test_remedies_for_a_name_of_all_nodes_form_one_cluster(tmp_path: Path, monkeypatch, prefix: str) -> None:
     hosts, port = ["127.0.0.3", "127.0.0.1", "127.0.0.2"], free_base_port(nodes=1) + 1
@@ -193,6 +199,7 @@ def test_sole_member_needs_a_name_of_its_own(monkeypatch, found: str, listener: 
     check_may_found(ServerConfig.build(id=1, peers="1=localhost:2380"))
 
 
+@pytest.mark.slow
 async def test_sole_member_outlasts_a_silent_name_server_and_restarts_under_a_shared_name(tmp_path, monkeypatch):
     port, may_answer = free_base_port(nodes=1), threading.Event()
 

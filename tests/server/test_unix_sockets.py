@@ -57,6 +57,7 @@ def test_socket_replaces_a_stale_file_and_is_removed(path, monkeypatch):
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_file_or_live_socket_is_not_replaced(path):
     with socket.create_server(str(path), family=socket.AF_UNIX), pytest.raises(NodeFailed, match="in use"):
         cluster_on(path).start()

@@ -1,5 +1,6 @@
 """History gives way to the quota in a simulated cluster (`World`)."""
 
+import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.sim.linearizability.model import Put
@@ -8,6 +9,7 @@ from tests.sim.helpers import any_follower, send, start_world, wait, wait_for_el
 QUOTA_BYTES = 2_000_000
 
 
+@pytest.mark.slow
 def test_steady_writes_stay_well_below_the_quota_and_a_watcher_misses_nothing() -> None:
     world = start_world(quota_bytes=QUOTA_BYTES)
     leader = wait_for_election(world)
@@ -22,6 +24,7 @@ def test_steady_writes_stay_well_below_the_quota_and_a_watcher_misses_nothing() 
     world.check_histories()
 
 
+@pytest.mark.slow
 def test_new_leaders_know_the_size_of_the_history() -> None:
     """Each has restarted since most of it was written."""
     world = start_world(quota_bytes=QUOTA_BYTES)

@@ -36,6 +36,7 @@ def remove(world: World, node_id: int, *, via: int) -> None:
     assert outcomes[0].refusal is None
 
 
+@pytest.mark.slow
 def test_data_outlives_all_initial_members_with_a_power_loss_after_each_removal() -> None:
     world = start_with_spare_machines(spares=3)
     for member in world.initial_members:

@@ -113,6 +113,7 @@ def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> No
     assert {machine.status().promised for machine in world.machines.values()} == {ballot}, "unexpected campaign"
 
 
+@pytest.mark.slow
 def test_requests_and_failover_complete_at_high_latency() -> None:
     round_trip_s = 1.0
     world = start_world(latency_s=round_trip_s / 2, heartbeat_s=0.05, election_timeout_s=_ELECTION_TIMEOUT_S)
@@ -155,6 +156,7 @@ def test_restarted_leader_passes_on_slots_that_it_had_not_logged() -> None:
     assert [read(world, node_id, b"k") for node_id in world.machine_ids] == [b"9"] * 3
 
 
+@pytest.mark.slow
 def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world = start_world(log_slots_max=32)
     leader = wait_for_election(world)

@@ -85,6 +85,7 @@ def test_shortened_plan_gives_same_trace_prefix() -> None:
     assert actual == expected != []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_time_for_recovery_starts_once_the_disks_have_finished_their_slow_writes(seed: int) -> None:
     world = WorldConfig(nodes=1)

@@ -74,6 +74,7 @@ def test_stalled_leader_serves_until_it_has_handed_over() -> None:
     assert highest_round(world) == before + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_stall_of_all_disks_causes_no_election(seed: int) -> None:
     world, leader = settled_world(seed=seed)
@@ -89,6 +90,7 @@ def test_stall_of_all_disks_causes_no_election(seed: int) -> None:
     assert highest_round(world) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_interval_s", [0.1, 0.5, 1.0, 2.0])
 def test_writes_during_a_stall_of_all_disks_cost_no_lease(write_interval_s: float) -> None:
     """Each write that is proposed carries some time, but no renewal can be decided meanwhile."""
@@ -114,6 +116,7 @@ def test_stall_of_a_majority_causes_no_election() -> None:
     assert highest_round(world) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_disks_slower_than_the_election_timeout_elect_a_leader(seed: int) -> None:
     world, leader = settled_world(seed=seed)
@@ -168,6 +171,7 @@ def test_commit_of_a_killed_process_survives_a_later_power_loss() -> None:
     assert not resets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_log_lost", [False, True], ids=["killed", "power lost"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_crash_of_all_forces_no_snapshot_although_a_state_was_ahead_of_its_log(role: str, is_log_lost: bool) -> None:

@@ -80,6 +80,7 @@ def heartbeat_delay_s(deliveries: list[MessageDelivered]) -> float:
     return max(event.at - event.sent_at for event in deliveries if isinstance(event.message, Heartbeat))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("behind", "link", "queue_s", "writes", "value_bytes", "settings"),
     [
@@ -154,6 +155,7 @@ def test_leader_with_a_slow_uplink_stays_and_sends_each_value_once(through: str,
     assert not changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("puts", "value_bytes"), [(100, 20_000), (2, 1_400_000)], ids=["burst", "large values"])
 def test_writes_are_forwarded_once_over_a_slow_link(puts: int, value_bytes: int) -> None:
     cluster = Cluster.start()
@@ -198,6 +200,7 @@ def test_election_recovers_a_large_value_over_slow_links() -> None:
     assert bottleneck.carried_bytes < 1.05 * MB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_slow_link_does_not_keep_a_deaf_leader_in_place(seed: int) -> None:
     """A leader that can send but not receive keeps the others from electing another, until it steps down."""
@@ -209,6 +212,7 @@ def test_slow_link_does_not_keep_a_deaf_leader_in_place(seed: int) -> None:
     assert world.run_until(lambda: not world.leaders(), within_s=2.5 * world.config.election_timeout_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_slow_link_does_not_delay_a_later_election(seed: int) -> None:
     """The voters that are left have priority 0, so they first give the others time to campaign."""

@@ -135,6 +135,7 @@ def test_follower_that_catches_up_from_a_log_during_a_download_keeps_its_own(hea
     check_caught_up(world, lagging, b"new")
 
 
+@pytest.mark.slow
 def test_snapshot_is_not_installed_over_slots_that_were_decided_just_before(monkeypatch: pytest.MonkeyPatch) -> None:
     world, lagging = start_with_lagging_follower()
     begin_slow_transfer(world, lagging, delay_s=0.1)

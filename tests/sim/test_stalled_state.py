@@ -64,6 +64,7 @@ TROUBLES: dict[str, Callable[[World, int], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLES)
 @pytest.mark.parametrize("priorities", [(1, 1, 1), (3, 2, 1), (3, 1, 0)], ids=str)
 def test_leader_hands_over_whatever_else_is_wrong(trouble: str, priorities: tuple[int, ...]) -> None:
@@ -81,6 +82,7 @@ def test_leader_hands_over_whatever_else_is_wrong(trouble: str, priorities: tupl
         assert world.leader() in ((healthy, troubled) if trouble == "none" else (healthy,))
 
 
+@pytest.mark.slow
 def test_leader_hands_over_as_fast_after_earlier_stalls() -> None:
     world = start_world(leader_priorities=(2, 1, 1))
     for _ in range(4):
@@ -110,6 +112,7 @@ def test_leader_whose_every_sync_stalls_briefly_hands_over() -> None:
     assert world.leader() != leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("trouble", ["none", "slow disk", "down"])
 def test_waiter_is_sent_away_and_blocks_nobody(role: str, trouble: str) -> None:

@@ -10,6 +10,7 @@ from tests.sim.helpers import start_world, wait_for_election, wait_until_caught_
 YEARS_S = 3 * 365 * 86_400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("errors_s", [(YEARS_S, 0, 0), (-YEARS_S, 0, 0), (YEARS_S, -YEARS_S, 0)])
 def test_wrong_clocks_do_not_spoil_the_times(errors_s: tuple[float, ...]) -> None:
     world = start_world(wall_clock_errors_s=errors_s)

@@ -114,6 +114,7 @@ def test_nospace_is_raised_while_no_quorum_has_room(second_fault: str) -> None:
     assert_recovers(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_leader_that_gets_nothing_decided_hands_over(nodes: int) -> None:
     world = start_world(nodes=nodes)
@@ -159,6 +160,7 @@ def test_leader_with_a_slow_disk_hands_over() -> None:
     assert_recovers(world)
 
 
+@pytest.mark.slow
 def test_nobody_steps_aside_if_all_disks_are_slow() -> None:
     world = start_world()
     wait_for_election(world)

@@ -51,6 +51,7 @@ def test_waiting_requests_finish_soon(nodes: int, fault: str) -> None:
     world.check_histories()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [LinkFault(), LinkFault(delay_s=0.1), LinkFault(loss=0.02)], ids=["idle", "far", "lossy"]
 )

@@ -123,6 +123,7 @@ def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     assert store.key_change_count == change_count
 
 
+@pytest.mark.slow
 def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
     monkeypatch.setattr(cost_budget, "READ_BYTES_MAX", 10 * MB)
     assert is_rejected(run(store, txn(success=[put(b"big/%02d" % n, ignore_value=True) for n in range(18)])))
@@ -156,6 +157,7 @@ def test_read_only_txn_is_limited_and_plain_range_has_a_higher_limit(store, monk
     assert ([kv.key for kv in newest.kvs], newest.count, newest.more) == ([b"big/17", b"big/16"], 18, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [RangeRequest.ASCEND, RangeRequest.DESCEND])
 @pytest.mark.parametrize("field", [RangeRequest.KEY, RangeRequest.CREATE])
 @pytest.mark.parametrize("limit", [0, 4000])
@@ -175,6 +177,7 @@ def test_full_slot_accepts_only_small_commands(store):
     assert run(store, large).succeeded
 
 
+@pytest.mark.slow
 def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
     session = run(store, OpenRetrySession()).session
     large = entry(txn(success=[put(b"marker"), get(b"big/", b"big/15")]), session=session, sequence=1)
@@ -314,6 +317,7 @@ def test_extreme_integers_never_stop_a_replica(entries):
     assert crash_and_reopen(store).state_hash == store.state_hash
 
 
+@pytest.mark.slow
 def test_read_at_old_revision_is_not_charged_for_changes_of_other_keys(store: Store) -> None:
     run(store, put(b"small/0000"))
     assert not is_rejected(run(store, fan_out(get(b"small/0000", revision=OLD_REVISION))))

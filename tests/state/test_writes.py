@@ -131,6 +131,7 @@ def test_compares(store, compare, holds):
     assert read_txn(store, TxnRequest(compare=[compare])).succeeded is holds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "rejection"),
     [

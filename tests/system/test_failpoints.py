@@ -34,6 +34,7 @@ def test_earliest_failpoint_wins() -> None:
     assert run_program("log_write.after=3, send.before=2") == (-signal.SIGKILL, ["1", "2"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["", "apply.after=1", "log_write.after=6"])
 def test_unreached_failpoint_has_no_effect(setting: str) -> None:
     assert run_program(setting) == (0, ["1", "2", "3", "4", "5"])

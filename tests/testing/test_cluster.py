@@ -115,6 +115,7 @@ def test_kill_releases_log_lock() -> None:
             assert log.sequence > 0  # the log has records
 
 
+@pytest.mark.slow
 def test_leader_requires_quorum(cluster: InProcessCluster) -> None:
     def check_no_leader() -> None:
         with pytest.raises(ClusterError, match=r"no node leads a majority after 0\.1 s"):
@@ -146,6 +147,7 @@ def test_partition_survives_restart(cluster: InProcessCluster) -> None:
 # Errors
 
 
+@pytest.mark.slow
 def test_invalid_operations_raise(cluster: InProcessCluster) -> None:
     cluster.kill(1)
     for operation, message in (
@@ -163,6 +165,7 @@ def test_invalid_operations_raise(cluster: InProcessCluster) -> None:
             operation()
 
 
+@pytest.mark.slow
 def test_fatal_node_error_raises_node_failed() -> None:
     cluster = InProcessCluster()
     cluster.start()

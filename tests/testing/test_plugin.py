@@ -87,6 +87,7 @@ def test_unused_plugin_imports_nothing_heavy(pytester: pytest.Pytester) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 def test_invalid_marker_is_rejected(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """

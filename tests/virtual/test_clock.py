@@ -17,6 +17,7 @@ def ballots(cluster: VirtualCluster) -> list[object]:
     return [cluster.node(i).replica.promised for i in cluster.node_ids]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(WAIT_S)
 async def test_sleep_moves_every_clock_without_waiting() -> None:
     clocks = (time.time, time.monotonic, lambda: time.clock_gettime(time.CLOCK_BOOTTIME))
@@ -67,6 +68,7 @@ async def test_stall_causes_no_election(virtual_cluster: VirtualCluster) -> None
     assert ballots(virtual_cluster) == before
 
 
+@pytest.mark.slow
 def test_stall_causes_no_election_in_a_background_thread() -> None:
     with InProcessCluster(heartbeat_ms=10, election_timeout_ms=100) as cluster, Client(cluster.endpoints) as client:
         replica = cluster.servers.node(1).replica

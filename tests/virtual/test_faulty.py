@@ -11,6 +11,7 @@ from tests.virtual.disk import LOG
 from tests.virtual.faulty import FaultyCluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [False, True])
 async def test_only_a_power_loss_discards_what_is_not_synced(loses_power: bool, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
@@ -42,6 +43,7 @@ async def test_call_waits_for_the_end_of_a_fault(fault: str, tmp_path: Path) -> 
         await put
 
 
+@pytest.mark.slow
 async def test_exit_without_a_declared_cause_fails_the_test(tmp_path: Path) -> None:
     async def fail_a_sync() -> None:
         async with FaultyCluster(tmp_path) as cluster:

@@ -53,6 +53,7 @@ async def status_of(node: SecuredNode, request: bytes, *, half_close: bool = Fal
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_password_hashing")
 @short_and_long
 async def test_random_json(seed, count, caplog):

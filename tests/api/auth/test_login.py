@@ -64,6 +64,7 @@ async def test_login_fails_if_the_password_changes_while_it_is_verified(monkeypa
         assert await node.outcome("", "Authenticate", name="alice") == LOGIN_FAILED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("new", "given", "outcome"), [("new", "old", LOGIN_FAILED), ("new", "new", "ok"), ("old", "old", "ok")]
 )

@@ -56,6 +56,7 @@ async def test_every_rpc_is_listed():
         assert set(ROUTES.values()) <= {method.path for method in served}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_rpc_and_its_json_routes(name):
     async with secured_node() as node:

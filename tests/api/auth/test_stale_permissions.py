@@ -36,6 +36,7 @@ def make_root(node: SecuredNode) -> None:
     node.apply(GAIN_ROOT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", READS)
 async def test_read_is_authorized_after_its_read_index(name):
     async with secured_node() as node:
@@ -71,6 +72,7 @@ async def test_pipelined_read_is_authorized_after_its_read_index(reads):
         stream.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fields"),
     [

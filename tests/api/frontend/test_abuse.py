@@ -126,6 +126,7 @@ async def test_reads_wait_while_responses_are_unread(call, frame_bytes_max):
             await reader.readexactly(60 * 1_000_000)  # which takes more of them
 
 
+@pytest.mark.slow
 async def test_stalled_upload_is_told_why_it_is_closed_once_another_needs_its_memory():
     # The gRPC length prefix announces 2 MB, which never arrive in full.
     start = headers_frame("KV/Put") + frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))

@@ -198,6 +198,7 @@ def drain_and_check(harness: HubHarness, log: EventLog, watchers: list[Watcher],
     assert any(watcher.events for watcher in watchers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(range(6), "generated", per_run=20))
 def test_events_arrive_once_and_in_order(seed: int) -> None:
     assert not any(watcher.compact_revision for watcher in run_scenario(seed, compacts=False))

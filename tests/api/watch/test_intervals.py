@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ keys = st.binary(max_size=2)
 spans = st.builds(interval, keys.filter(bool), keys)  # from an etcd request's `key` and `range_end`
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(spans, st.booleans())), st.lists(keys))
 def test_lookup_matches_linear_search(changes, queries):
     intervals: IntervalTree[Interval] = IntervalTree()

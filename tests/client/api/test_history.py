@@ -23,6 +23,7 @@ def contents(client):
     return {kv.key: kv.value for kv in client.get("", prefix=True)}
 
 
+@pytest.mark.slow
 def test_history_lists_puts_and_deletes_in_pages_that_never_split_a_revision(client, monkeypatch):
     monkeypatch.setattr(calls, "PAGE_KEYS_MAX", 1)
     client.txn().then(Put("a/1", "x"), Put("a/2", b"\xff")).commit()
@@ -128,6 +129,7 @@ def test_leased_keys_may_change_at_any_moment_of_a_rollback(client, endpoint, mo
     assert contents(client) == {b"a/beats": b"2", b"a/k": b"good", b"a/new": b"1", b"a/was-leased": b"3"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 900_000)])
 def test_rollback_that_cannot_be_atomic_is_refused(client, count, size):
     for number in range(count):
@@ -245,6 +247,7 @@ def test_errors_name_the_moment_as_a_user_would_write_it(address):
                 client.revision_at(moment)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 async def test_async_client_shows_the_author_of_more_changes_than_one_request_holds(virtual_cluster):
     async with AsyncClient(virtual_cluster.endpoints, timeout=WAIT_S) as client:

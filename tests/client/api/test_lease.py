@@ -27,6 +27,7 @@ def test_keys_are_deleted_when_the_block_exits(client):
     assert client.get("worker") is None
 
 
+@pytest.mark.slow
 async def test_keep_alive_outlasts_the_ttl(endpoint):
     async with AsyncClient(endpoint) as client, client.lease(5) as lease:
         await asyncio.sleep(6)
@@ -39,6 +40,7 @@ def test_wait_until_lost_times_out(client):
         assert not lease.wait_until_lost(timeout=0.01)
 
 
+@pytest.mark.slow
 def test_revoked_lease_raises_lease_lost(client):
 
     def work() -> None:
@@ -142,6 +144,7 @@ def test_compare_and_swap_with_ttl(request, client):
     assert len(client.list_leases()) == 1 + is_etcd, "the failed swap leaves no lease"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "puts",
     [

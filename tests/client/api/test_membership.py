@@ -34,6 +34,7 @@ def test_learner_is_added_updated_and_removed(connect, endpoint):
         client.cluster.remove_member(added.member_id)
 
 
+@pytest.mark.slow
 def test_removal_that_would_lose_the_quorum_is_refused(kv_cluster, kv_client):
     dead, alive = set(kv_cluster.node_ids) - {kv_cluster.leader()}
     kv_cluster.kill(dead)

@@ -31,6 +31,7 @@ def session_cli(monkeypatch, session_server) -> CliRunner:
     return CliRunner(monkeypatch, KV_ENDPOINTS=session_server.endpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("conns", [1, 3])
 def test_report_matches_the_load_on_the_server(session_cli, session_server, kind, conns):
@@ -72,6 +73,7 @@ def test_inflight_limit(session_cli, session_server):
     assert len(session_server.batches[0].entries) == 8
 
 
+@pytest.mark.slow
 def test_unreachable_server(monkeypatch):
     with unused_endpoint() as unreachable:
         session_cli = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable)

@@ -311,6 +311,7 @@ def command_paths(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
             yield (*path, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", list(command_paths(main)), ids=lambda path: " ".join(path) or "kv-client")
 def test_every_help_has_an_example(cli, command):
     text = cli.ok(*command, "-h").decode()

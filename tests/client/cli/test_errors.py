@@ -23,6 +23,7 @@ from tests.waiting import WAIT_S
 # Usage errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -150,6 +151,7 @@ def test_rejection_or_unreachable_server_exits_with_3(cli, server):
         assert next(result for result in results if "Connection refused" in error_line(result.err)).code == 3
 
 
+@pytest.mark.slow
 def test_unknown_outcome_exits_with_4(cli):
     writes = (["put", "a", "1"], ["del", "a"], ["cas", "a", "1", "2"], ["cas", "--absent", "a", "1"], ["txn"])
     with scripted_server(Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")) as fake:
@@ -160,6 +162,7 @@ def test_unknown_outcome_exits_with_4(cli):
             assert sum("KV/" in method for method, _ in fake.calls) == count
 
 
+@pytest.mark.slow
 def test_timeout_option(cli):
     with scripted_server(Hang()) as stalled:
         assert cli("--endpoints", stalled.endpoint, "--timeout", "0.1", "get", "a").code == 3
@@ -207,6 +210,7 @@ def test_table_escapes_unencodable_characters(cli):
     assert rb"\u2603" in result.out
 
 
+@pytest.mark.slow
 def test_http2_error_prints_only_one_line(cli):
     with raw_server(raw.go_away_with_error) as broken:
         result = cli.run_process("--endpoints", broken.endpoint, "put", "a", "1")

@@ -129,6 +129,7 @@ def test_lock_passes_token_and_exit_code_then_releases(cli, client, tmp_path):
     assert client.get("door/", prefix=True).count == 0
 
 
+@pytest.mark.slow
 def test_lock_wait_timeout_exits_with_1(cli, client):
     with client.lock("door") as lock:
         result = cli("lock", "door", "--wait", "0", "--", "false")
@@ -214,6 +215,7 @@ def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, clie
     assert [kv.key for kv in app.scan("")] == [b"data"]
 
 
+@pytest.mark.slow
 def test_import_does_not_make_a_temporary_key_permanent(cli, client):
     keys = [b"k%03d" % number for number in range(200)]
     temporary = keys[::17]

@@ -177,6 +177,7 @@ def test_renewals_keep_the_command_running_and_nohup_is_respected(start_job, cli
     assert process.wait(WAIT_S) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"], ["ls", "/proc/self/fd"]])
 def test_command_starts_with_the_usual_signals_and_descriptors(cluster, monkeypatch, capfd, command):
     subprocess.run(command, check=True)

@@ -64,6 +64,7 @@ def test_every_call_outlasts_a_frozen_cluster(tmp_path):
             call.result()
 
 
+@pytest.mark.slow
 def test_no_call_gives_up_before_its_timeout():
     def seconds_until_error(call) -> float:
         started_at = time.monotonic()
@@ -75,6 +76,7 @@ def test_no_call_gives_up_before_its_timeout():
         assert min(pool.map(seconds_until_error, CALLS.values())) > 0.9
 
 
+@pytest.mark.slow
 def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
     def work() -> None:
         with client.lock("door", ttl=600):
@@ -107,6 +109,7 @@ async def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(vir
         assert ((await client.get("a")).version, len(await client.list_leases())) == (1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(advertise_client="127.0.0.1:1")  # only the balancer can be reached
 @pytest.mark.parametrize("activity", ["lock", "watch", "put", "get", "grant"])
 async def test_client_of_a_balancer_leaves_a_node_that_is_cut_off(virtual_cluster, activity):
@@ -146,6 +149,7 @@ def dns(monkeypatch) -> list[int]:
     return ports
 
 
+@pytest.mark.slow
 def test_name_with_closed_silent_and_leaderless_addresses(connect, server, dns):
     with (
         unused_endpoint() as closed,
@@ -166,6 +170,7 @@ def test_name_is_resolved_again_for_each_connection(connect, server, dns):
     assert client.get("a") is None
 
 
+@pytest.mark.slow
 def test_hanging_lookups_delay_neither_another_name_nor_a_name_that_is_known(server, dns, monkeypatch):
     resolve, has_ended, hanging = socket.getaddrinfo, threading.Event(), {"lost.test"}
 

@@ -85,6 +85,7 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelin
                 assert not lock.is_held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [False, True])
 async def test_lock_released_during_an_outage_is_freed_afterwards(client, virtual_cluster, pipelined):
     async with client, AsyncClient(client.endpoints, pipelined=pipelined) as holder:

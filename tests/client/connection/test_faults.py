@@ -124,6 +124,7 @@ def test_response_after_graceful_goaway_is_accepted_and_next_call_reconnects(con
     assert streams == [1, 1, 1], "each call is the first stream of a new connection"
 
 
+@pytest.mark.slow
 def test_read_fails_over_after_transport_fault(connect, server):
     for count, (name, fault) in enumerate(FAULTS.items(), start=1):
         with raw_server(fault) as broken:
@@ -145,6 +146,7 @@ def test_read_tries_each_endpoint_once_before_raising_server_failed(connect):
             assert error.value.__context__ is None, "a protobuf exception escaped"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rejection", [NO_LEADER, NOT_PROPOSED], ids=["no leader", "not proposed"])
 def test_unproposed_write_is_retried_round_robin(connect, rejection):
     with scripted_server(rejection, rejection, PUT_OK) as first, scripted_server(rejection) as second:
@@ -154,6 +156,7 @@ def test_unproposed_write_is_retried_round_robin(connect, rejection):
     assert payloads == {rpc.PutRequest(key=b"a", value=b"1").SerializeToString()}
 
 
+@pytest.mark.slow
 def test_no_leader_until_the_deadline(connect):
     with scripted_server(NO_LEADER) as first, scripted_server(NO_LEADER) as second:
         client = connect([first.endpoint, second.endpoint])
@@ -186,6 +189,7 @@ def test_fails_over_after_connection_refused(connect, server):
         assert server.proposed_writes == 1
 
 
+@pytest.mark.slow
 def test_fails_over_after_dns_failure(connect, server):
     client = connect(["does-not-exist.invalid:2379", server.endpoint])
     client.put("a", "1")
@@ -210,6 +214,7 @@ async def test_read_fails_over_from_stalled_server():
     assert (len(stalled.calls), len(healthy.calls)) == (1, 2)
 
 
+@pytest.mark.slow
 def test_calls_fail_at_their_deadline(connect):
     with scripted_server(Hang()) as stalled:
         client = connect(stalled.endpoint)

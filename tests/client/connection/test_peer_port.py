@@ -10,6 +10,7 @@ from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [True, False])
 async def test_every_kind_of_call_works_and_fails_over(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
     addresses = [virtual_cluster.peer_address(node_id) for node_id in virtual_cluster.node_ids]
@@ -40,6 +41,7 @@ async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: Vir
             await client.put("key", "value")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("ca_cert",), ("ca_cert", "cert", "key")])
 async def test_peer_port_with_tls_stays_closed(tmp_path: Path, options: tuple[str, ...]) -> None:
     async with VirtualCluster(tmp_path, nodes=1, secure=True) as cluster:

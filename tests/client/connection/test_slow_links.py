@@ -49,6 +49,7 @@ def megabytes_carried(proxies: list[TcpProxy]) -> float:
     return sum(proxy.forwarded_bytes for proxy in proxies) / MB
 
 
+@pytest.mark.slow
 @each_transport
 @pytest.mark.parametrize(
     ("megabytes", "bytes_per_s", "timeout_s"),
@@ -107,6 +108,7 @@ async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster,
     assert 1 < megabytes_carried(proxies) < 1.3
 
 
+@pytest.mark.slow
 @each_transport
 async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster, pipelined):
     await fill(virtual_cluster, 1)

@@ -78,6 +78,7 @@ async def test_asyncio_group(endpoint) -> None:
         assert await group.members() == {}
 
 
+@pytest.mark.slow
 def test_member_rejoins_after_losing_its_lease(endpoint) -> None:
     with Client(endpoint, timeout=WAIT_S) as client:
         group = client.group("web", ttl=2)

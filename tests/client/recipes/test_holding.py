@@ -332,6 +332,7 @@ async def test_holders_follow_the_model_through_faults(virtual_cluster, monkeypa
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=True)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "lease"])

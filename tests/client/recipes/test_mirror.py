@@ -68,6 +68,7 @@ async def test_reads_the_prefix_again_after_compaction(endpoint, monkeypatch):
             await until(lambda: list(mirror) == ["new"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
 async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch, change, expected):
     # Make the mirror give up quickly on a watch that is behind and delivers nothing.

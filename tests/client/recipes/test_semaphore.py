@@ -14,6 +14,7 @@ def contenders(client, name: str) -> int:
     return client.get(f"{name}/", prefix=True, count_only=True).count
 
 
+@pytest.mark.slow
 def test_semaphore_admits_its_limit_in_arrival_order(endpoint) -> None:
     with Client(endpoint, timeout=WAIT_S) as client, ThreadPoolExecutor(5) as pool:
         semaphore, entered, leave = client.semaphore("s", 2), [], [threading.Event() for _ in range(5)]

@@ -47,6 +47,7 @@ async def test_coroutine_is_called_again_after_each_conflict() -> None:
     assert seen == [None, b"other", None, b"other"]
 
 
+@pytest.mark.slow
 def test_nothing_is_written_after_the_timeout(server) -> None:
     with Client(server.endpoint, timeout=WAIT_S) as client:
         assert client.get("k") is None

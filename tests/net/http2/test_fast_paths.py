@@ -1,5 +1,6 @@
 """The fast paths for the frames of a unary call do what the general path does."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ class GeneralConnection(ServerConnection):
         return False
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(st.lists(st.tuples(headers, st.lists(data | data | others, max_size=3)), max_size=4))
 def test_fast_paths_agree_with_the_general_one(calls):

@@ -19,6 +19,7 @@ def test_random_bytes(data):
     fuzz_connection(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds([0], "fuzzers", per_run=5))
 def test_mutated_valid_frames(seed):
     rng = Random(seed)

@@ -37,6 +37,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", MISTAKES)
 async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause, caplog):
     tls = TlsCredentials(node_tls_config(certs, 1))

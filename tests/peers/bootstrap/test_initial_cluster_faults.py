@@ -8,6 +8,7 @@ agreed `ClusterIdentity` or a failure.
 from dataclasses import dataclass, field
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
@@ -128,6 +129,7 @@ def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> 
     assert [node.outcome for node in world.running.values()] == [identity] * size
 
 
+@pytest.mark.slow
 @HYPOTHESIS_SETTINGS
 @given(seed=st.integers(0, 2**32), size=st.integers(2, 4))
 def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:

@@ -90,6 +90,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
     return errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", [None, "db{}.db.example", "*.db.example"])
 async def test_own_certificates_are_accepted(certs, host, caplog):
     files = [issue_for_host(certs, host.format(n)) if host else certs.node(n) for n in (1, 2)]
@@ -107,6 +108,7 @@ IMPOSTORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("impostor", [1, 2], ids=["listener", "dialer"])
 @pytest.mark.parametrize("cause", IMPOSTORS)
 async def test_impostor_is_refused_whatever_it_claims(certs, cause, impostor, caplog):
@@ -115,6 +117,7 @@ async def test_impostor_is_refused_whatever_it_claims(certs, cause, impostor, ca
         assert cause.lower() in error.lower()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("enforcer", [1, 2], ids=["listener", "dialer"])
 @pytest.mark.parametrize("cause", ["revoked", "allowed common name", "wrong host name"])
 async def test_restrictions_apply_at_both_ends(certs, cause, enforcer, caplog):

@@ -105,6 +105,7 @@ def test_paxos_codec_converts_only_paxos_messages(message: PeerMessage) -> None:
             paxos_codec.from_wire(wire)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STRATEGY_BY_TYPE, ids=lambda kind: kind.__name__)
 @HYPOTHESIS_SETTINGS
 @given(data=st.data())

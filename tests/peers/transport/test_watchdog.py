@@ -44,6 +44,7 @@ async def proxied_listener(*, bytes_per_s=float("inf"), **options):
             yield receiver, proxy, address
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [0, 20 << 20], ids=["idle", "blocked in a write"])
 async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="kvstore.peers.transport.link")

@@ -83,6 +83,7 @@ def test_cluster_assigns_node_ids_that_were_never_used() -> None:
     assert cluster.change(AddMember("next:2380")).configuration.member_at_address("next:2380") == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "change", "reason"),
     [
@@ -119,6 +120,7 @@ def impair(cluster: Cluster, node: int, impairment: Impairment) -> None:
     cluster.run_for(0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("impairment", sorted(set(Impairment) - {Impairment.NONE, Impairment.SLOW_DISK}), ids=str)
 def test_change_that_relies_on_an_impaired_voter_is_refused(impairment: Impairment) -> None:
     cluster = Cluster()
@@ -245,6 +247,7 @@ def test_refused_change_is_not_recovered_from_an_earlier_leader() -> None:
     assert configuration_of(cluster[1]).epoch == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later_changes", [1, CHANGE_IDS_MAX - 1, CHANGE_IDS_MAX])
 def test_delayed_duplicate_does_not_undo_later_changes(later_changes: int) -> None:
     """To detect duplicates, a configuration keeps the ids of the last `CHANGE_IDS_MAX` changes."""

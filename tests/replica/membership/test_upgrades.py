@@ -61,6 +61,7 @@ def versions(cluster: Cluster) -> set[int]:
     return {cluster[node].replica.cluster_version for node in cluster.up_nodes}
 
 
+@pytest.mark.slow
 def test_up_back_and_up_again_under_writes(cluster: Cluster) -> None:
     for version in (NEW, OLD, NEW):
         for node in NODES:
@@ -78,6 +79,7 @@ def test_up_back_and_up_again_under_writes(cluster: Cluster) -> None:
         cluster.add_node(4, version=OLD)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes_before_crash", range(0, 16, 3))
 def test_rules_change_at_one_slot_whenever_the_leader_fails(cluster: Cluster, writes_before_crash: int) -> None:
     for node in NODES:
@@ -117,6 +119,7 @@ def test_old_release_can_join_while_the_upgrade_is_pending(cluster: Cluster) -> 
     assert cluster.change(RaiseVersion(NEW)).refusal.message.endswith(": 4")
 
 
+@pytest.mark.slow
 def test_version_rises_by_itself_only_if_no_member_holds_it(cluster: Cluster) -> None:
     for node in NODES:
         restart(cluster, node, NEW, finalizes_upgrades=node != 2)

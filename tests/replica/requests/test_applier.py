@@ -68,6 +68,7 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
     assert [member.replica.promised for member in cluster.up] == [ballot] * 3
 
 
+@pytest.mark.slow
 def test_renewal_waits_for_a_decided_revoke() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.writes.add(entry(revoke(BULK_LEASE)))
@@ -84,6 +85,7 @@ def test_renewal_waits_for_a_decided_grant() -> None:
     assert renew(cluster, follower, NEW_LEASE) == 30
 
 
+@pytest.mark.slow
 def test_lease_granted_in_a_long_slot_still_expires() -> None:
     cluster, leader, _ = slow_cluster()
     leader.replica.writes.add(entry(revoke(LOCK_LEASE)))

@@ -91,6 +91,7 @@ def restart_cluster(cluster: Cluster) -> None:
 DISTURBANCES = [transfer, restart_leader, isolate_leader, restart_each_node, restart_cluster]
 
 
+@pytest.mark.slow
 def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, follower, LEASE_ID)
@@ -195,6 +196,7 @@ def test_time_without_a_quorum_does_not_count(cluster: Cluster) -> None:
     assert leader.store.leases.remaining_s(LEASE_ID) >= TTL_S - 3
 
 
+@pytest.mark.slow
 def test_leader_that_installed_a_snapshot_keeps_the_deadline() -> None:
     cluster = Cluster(log_slots_max=32)
     leader, follower, _ = cluster.elect_and_put_via_each_member()
@@ -423,6 +425,7 @@ def test_reply_for_some_leases_does_not_wait_for_the_others() -> None:
     assert len(results) == 1
 
 
+@pytest.mark.slow
 def test_retries_during_a_slow_slot_do_not_crowd_out_new_renewals(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)

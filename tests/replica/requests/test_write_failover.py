@@ -5,6 +5,7 @@
 A `Forward` carries a follower's writes to the leader. `forwards_of` returns the ones sent so far that put a given key.
 """
 
+import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.effects import Role
@@ -122,6 +123,7 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     assert not old.replica.writes.cancel(request_id), "it may have been applied"
 
 
+@pytest.mark.slow
 def test_writes_survive_repeated_leadership_transfers() -> None:
     cluster = Cluster(seed=3)
     cluster.elect_and_put_via_each_member()

@@ -159,6 +159,7 @@ def test_expired_history_is_kept_while_it_is_small() -> None:
     assert leader.replica.compactor.early_count == 0
 
 
+@pytest.mark.slow
 def test_deleted_keys_give_way_to_the_quota_of_the_index() -> None:
     cluster, leader = start(quota_bytes=None, index_quota_bytes=10_000)
     for number in range(200):
@@ -173,6 +174,7 @@ def test_retention_that_the_operator_set_is_kept() -> None:
     assert leader.store.compacted_revision == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quota", [{}, {"quota_bytes": None, "index_quota_bytes": 20_000}], ids=["database", "index"])
 @pytest.mark.parametrize("seed", range(3))
 def test_small_history_survives_new_keys_up_to_the_quota(quota: dict[str, int], seed: int) -> None:
@@ -214,6 +216,7 @@ def test_full_store_without_an_alarm_takes_writes_once_keys_are_deleted() -> Non
     assert write(cluster, leader, put("large", 50 * VALUE))
 
 
+@pytest.mark.slow
 def test_snapshot_holds_back_garbage_only_while_the_leader_can_afford_it() -> None:
     cluster, leader = start(use_state_checker=False)
     leader.store.pause_garbage_collection("backup", size_bytes_max=100 * QUOTA_BYTES)
@@ -223,6 +226,7 @@ def test_snapshot_holds_back_garbage_only_while_the_leader_can_afford_it() -> No
         assert count > 80 or leader.store.history_version == version
 
 
+@pytest.mark.slow
 def test_garbage_that_a_reader_needs_is_bounded_and_raises_no_alarm() -> None:
     cluster, leader = start(use_state_checker=False)
     with leader.store.pin(1):

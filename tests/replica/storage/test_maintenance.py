@@ -61,6 +61,7 @@ def test_all_replicas_compact_and_collect_garbage() -> None:
         assert member.value("k") == "399"
 
 
+@pytest.mark.slow
 def test_garbage_collection_outpaces_writes_and_resumes_after_restart() -> None:
     store = new_store()
     apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
@@ -199,6 +200,7 @@ def deletions_per_checkpoint(*, every: int, write_s: float) -> list[int]:
     return counts
 
 
+@pytest.mark.slow
 def test_pace_of_collection_follows_the_disk_and_the_scatter() -> None:
     assert deletions_per_checkpoint(every=1, write_s=1 / 120) == []
     assert set(deletions_per_checkpoint(every=10, write_s=1 / 120)) == {32}

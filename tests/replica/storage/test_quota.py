@@ -27,6 +27,7 @@ LARGE = "x" * 1_400_000
 LARGE_PUT = RequestOp(request_put=PutRequest(key=b"b", value=LARGE.encode()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "second",
     [
@@ -50,6 +51,7 @@ def test_write_that_would_exceed_the_quota_is_rejected(second: Entry) -> None:
         assert member.store.alarms.all() == [AlarmMember(memberID=leader.node_id, alarm=NOSPACE)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_bytes", [8, 3000])
 def test_deleting_everything_at_the_quota_stays_below_twice_the_quota(key_bytes: int) -> None:
     """Empty values are the worst case, because a deletion's row repeats only the key."""
@@ -93,6 +95,7 @@ def test_lease_grant_is_rejected_at_the_quota() -> None:
 
 
 # The first quota limits the size of the database, and the second the memory of the key index.
+@pytest.mark.slow
 @pytest.mark.parametrize("quota", [{"quota_bytes": 400_000}, {"index_quota_bytes": 6000}])
 def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
     cluster = Cluster(**quota)
@@ -135,6 +138,7 @@ def test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm()
     assert follower.value("k") == "value"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("yields_to_quota", [False, True])
 @pytest.mark.parametrize(
     "denied",

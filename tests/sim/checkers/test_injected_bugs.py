@@ -61,6 +61,7 @@ def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "apply_in_steps", Mock(side_effect=ValueError("injected failure")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inject_bug", "invariant"),
     [

@@ -47,6 +47,7 @@ def test_writable_iff_a_node_is_quorum_connected(graph: Graph) -> None:
     assert (result.time_to_first_write_s is not None) == bool(graph.quorum_connected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMED_GRAPHS)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:

@@ -37,6 +37,7 @@ def test_clean_run_needs_one_phase_one(seed: int) -> None:
     assert (result.messages["Prepare"], result.messages["Accept"]) == (2, 2 * 3), "two followers, three slots"
 
 
+@pytest.mark.slow
 @each_seed
 def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
     result, world, _ = run_scenario("reconfiguration", seed)
@@ -62,6 +63,7 @@ def test_new_leader_recovers_accepted_value(seed: int) -> None:
     assert any("alice" in line and "outcome unknown" in line for line in result.trace)
 
 
+@pytest.mark.slow
 @each_seed
 def test_highest_ballot_value_is_adopted(seed: int) -> None:
     result = run_to_convergence("adoption", seed)
@@ -77,6 +79,7 @@ def test_single_value_is_chosen_once_by_the_two_phases_alone(seed: int) -> None:
     assert set(result.messages) == {"Prepare", "Promise", "Accept", "Accepted", "Nack"}
 
 
+@pytest.mark.slow
 @each_seed
 def test_gap_is_filled_with_noop(seed: int) -> None:
     assert list_commands(run_to_convergence("gap", seed)) == ["no-op", "put y=2"]
@@ -101,6 +104,7 @@ def test_single_proposer_uses_one_slot_per_round() -> None:
     assert result.acknowledged_writes == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_competing_proposers_all_commit(seed: int) -> None:
     result = run_write_rounds(rounds=3, proposers=3, seed=seed).result

@@ -25,6 +25,7 @@ def recording(request: pytest.FixtureRequest) -> Recording:
     return record(request.param, seed=1)
 
 
+@pytest.mark.slow
 def test_svg_has_tooltip_for_every_message(recording: Recording) -> None:
     root = ET.fromstring(render_svg(recording, "<needs escaping>"))
     tooltips = [title.text or "" for title in root.iter(f"{{{SVG_NAMESPACE}}}title")]

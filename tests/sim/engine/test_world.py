@@ -158,6 +158,7 @@ def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(power_lo
 
 
 # These few writes cause no log truncation, so test_scenarios.py covers that failpoint.
+@pytest.mark.slow
 @pytest.mark.parametrize("point", [point for point in FAILPOINTS if point != "truncate.before"])
 def test_recovery_from_crash_at_failpoint(point: str) -> None:
     world = start_world()
@@ -235,6 +236,7 @@ def test_both_ends_detect_reset_and_reconnect() -> None:
     assert world.network.is_connected(leader, other)
 
 
+@pytest.mark.slow
 def test_clock_drift_and_jumps_do_not_affect_safety() -> None:
     world = start_world(nodes=5)
     wait_for_election(world)

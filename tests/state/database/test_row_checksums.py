@@ -54,6 +54,7 @@ def test_early_checksum_of_any_python_verifies_and_finds_damage(known):
             read_author(damaged, checksum)
 
 
+@pytest.mark.slow
 def test_printable_characters_are_those_of_this_python():
     """A Python that is newer than the tables must at least agree with the newest on what that can print."""
     patterns = unprintable_patterns()

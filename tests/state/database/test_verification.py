@@ -78,6 +78,7 @@ def test_empty_state_passes(store):
     verify(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "finding"),
     [
@@ -138,6 +139,7 @@ def test_random_bit_flip_is_detected_or_harmless(seed):
     assert detected > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 16, 18, 19, 20, 21, 47, 56, 59, 95])
 def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
     """The offsets are fields of SQLite's header, such as its magic string, page size, versions and text encoding."""
@@ -154,6 +156,7 @@ def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["wrong count", "lists a page in use"])
 def test_corrupt_list_of_free_pages_is_detected(tmp_path, damage: str):
     """The offsets are those of https://sqlite.org/fileformat.html#the_freelist."""

@@ -139,6 +139,7 @@ def kv_hash(store, revision=0):
     return finish(scan)
 
 
+@pytest.mark.slow
 def test_kv_hash_ignores_earlier_compactions():
     once, twice, never = new_store(), new_store(), new_store()
     for store in (once, twice, never):
@@ -162,6 +163,7 @@ def test_kv_hash_includes_uncommitted_rows():
     assert kv_hash(applied) == kv_hash(committed) != kv_hash(new_store())
 
 
+@pytest.mark.slow
 def test_kv_hash_blocks_gc_but_not_writes():
     store, reference = new_store(), new_store()
     for replica in (store, reference):

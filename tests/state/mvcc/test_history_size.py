@@ -33,6 +33,7 @@ def change(store: Store, rng: Random) -> None:
         run(store, txn(success=[put(key, bytes(rng.randrange(500)), lease=lease) for key in keys]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(range(5), "generated", per_run=20))
 def test_size_matches_the_rows(seed: int) -> None:
     store, rng = new_store(), Random(seed)

@@ -109,6 +109,7 @@ def test_keys_of_adjacent_lease_ids_are_kept_apart(store):
     assert [lease_keys(store, id_) for id_ in ids] == [[b"\xff%d" % id_] for id_ in ids]
 
 
+@pytest.mark.slow
 def test_memory_estimate_is_close_and_falls_after_compaction():
     connection = store_with_keys(6000)._connection
     tracemalloc.start()
@@ -181,6 +182,7 @@ def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
             detect(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "flips"), [(100, 100), fresh("bit-flips", 2000)])
 @pytest.mark.parametrize("while_running", [False, True])
 def test_bit_flip_in_the_rows_never_changes_a_response(seed, flips, while_running):

@@ -143,6 +143,7 @@ def test_malformed_range_is_rejected(store, request_, error):
     assert isinstance(caught.value, RequestRejected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interval", [2, 3, keyspace.KEY_CHANGES_PER_SKIP_LINK])
 def test_long_history_is_readable_at_every_revision(monkeypatch, interval):
     """A key's changes form a skip list whose links span up to `interval` changes. A read must not jump too far back."""

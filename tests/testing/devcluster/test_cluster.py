@@ -92,6 +92,7 @@ def test_kill_and_restart(cluster: LocalCluster) -> None:
     assert cluster.log_path(2).read_text().count("accepting client") == 2, "one log per node, not per process"
 
 
+@pytest.mark.slow
 def test_readiness_ignores_earlier_log_lines(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path / "data", nodes=1)
     cluster.start()
@@ -160,6 +161,7 @@ def test_stop_kills_node_that_ignores_sigterm(tmp_path: Path) -> None:
     assert killed_node_ids == (1,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["kill", "pause", "resume", "terminate"])
 def test_signalling_dead_node_fails(cluster: LocalCluster, method: str) -> None:
     cluster.kill(2)
@@ -168,6 +170,7 @@ def test_signalling_dead_node_fails(cluster: LocalCluster, method: str) -> None:
         getattr(cluster, method)(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["kill", "restart", "pause", "resume", "terminate"])
 def test_unknown_node_is_rejected(cluster: LocalCluster, method: str) -> None:
     with pytest.raises(ClusterError, match="there is no node 4: this cluster has nodes 1, 2, 3"):

@@ -201,6 +201,7 @@ async def test_unread_response_blocks_pipelined_requests():
         writer.transport.abort()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_s", [0, 0.01], ids=["idle node", "every slice ends early"])
 async def test_stalled_upload_is_closed_once_another_needs_its_memory(step_s):
     head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 3999999\r\n\r\n"

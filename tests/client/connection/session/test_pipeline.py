@@ -167,6 +167,7 @@ def test_rejection_raises_its_error(connect):
         assert server.store.applied_writes == 0
 
 
+@pytest.mark.slow
 def test_retries_until_there_is_a_leader(connect):
     no_leader = reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
     with stream_server(first_batch_handlers=[no_leader, no_leader, no_leader]) as server:
@@ -179,6 +180,7 @@ def test_retries_until_there_is_a_leader(connect):
         expect_error_at_deadline(lambda timeout_s: client.get("a", timeout=timeout_s), NoLeader)
 
 
+@pytest.mark.slow
 def test_fails_over_after_persistent_rejections(connect):
     store, no_leader = FakeStore(), reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
     with stream_server(store, on_batch=no_leader) as partitioned, stream_server(store) as good:
@@ -201,6 +203,7 @@ def test_fails_over_when_opening_a_session_fails(connect):
             assert (len(bad.requested_sessions), bad.write_ids) == (1, [])
 
 
+@pytest.mark.slow
 def test_unavailable_when_no_session_opens(connect):
     with stream_server(open_session_reply=AbortStream(text="etcdserver: no leader")) as server:
         client = connect(server.endpoint)
@@ -239,6 +242,7 @@ def test_possibly_applied_write_fails_when_session_expires(connect):
         assert (store.applied_writes, server.requested_sessions) == (2, [0, 1, 0])
 
 
+@pytest.mark.slow
 def test_calls_fail_at_their_deadline(connect):
     with stream_server(on_batch=ignore_batch) as server:
         client = connect(server.endpoint)

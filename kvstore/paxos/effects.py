@@ -138,6 +138,7 @@ class MemberReport(NamedTuple):
     lag_slots: int
     context: bytes  # the member's `Paxos.context`
     is_syncing: bool = False  # its votes may be waiting for its disk
+    round_trip_s: float = 0.0  # how long the reply took
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +152,7 @@ class ClusterProgress:
         election_timeout_s: The configured value, stretched on a slow network to cover two round trips.
     """
 
+    leader: AcceptorId
     reports: Mapping[AcceptorId, MemberReport]
     alive: Collection[AcceptorId]
     leader_since: float

@@ -251,11 +251,14 @@ class LeaderState:
     def record_reply(self, sender: AcceptorId, reply: HeartbeatReply, *, decided_end: Slot, now: float) -> None:
         """Record a follower's answer to a heartbeat. Answers may arrive out of order."""
         follower = self._follower(sender)
-        follower.flow.on_heartbeat_reply(reply.heartbeat_number, now - reply.sent_at)
+        round_trip_s = now - reply.sent_at
+        follower.flow.on_heartbeat_reply(reply.heartbeat_number, round_trip_s)
         if reply.heartbeat_number >= follower.acked_heartbeat:
             follower.acked_heartbeat = reply.heartbeat_number
             lag_slots = max(0, decided_end - reply.decided_end)
-            follower.report = MemberReport(reply.sent_at, reply.decided_end, lag_slots, reply.context, reply.is_syncing)
+            follower.report = MemberReport(
+                reply.sent_at, reply.decided_end, lag_slots, reply.context, reply.is_syncing, round_trip_s
+            )
 
     def acked_heartbeats(self) -> dict[AcceptorId, int]:
         """Return the number of the latest heartbeat that each follower has answered."""

@@ -284,6 +284,7 @@ class Proposer:
             is_syncing=self._barrier.is_syncing,
         )
         return ClusterProgress(
+            leader=self._acceptor_id,
             reports=leader_state.reports() | {self._acceptor_id: own},
             alive={self._acceptor_id, *self._detector.alive(now)},
             leader_since=leader_state.elected_at,

@@ -206,7 +206,7 @@ class Replica:
                 if -inf < self._check_at < now - self._paxos.config.election_timeout_s:
                     self.check_health(now)  # or the reply would report the health from before a pause
                 self._paxos.receive(sender, message, now)
-                self.health.on_heartbeat(message, now)
+                self.health.on_heartbeat(message)
             case Accept() | Decided():
                 # While backlogged, leave it to retransmission or catch-up to bring these slots again.
                 if not self.is_backlogged:

@@ -7,12 +7,15 @@ from kvstore.api.base import Service
 from kvstore.api.client_requests import ClientRequests
 from kvstore.api.concurrency import WaitQueues
 from kvstore.api.watch import WatchService
+from kvstore.paxos.core import Paxos
 from kvstore.paxos.election import Election
 from kvstore.paxos.proposer import Proposer
 from kvstore.replica.leadership import handover
 from kvstore.replica.leadership.handover import Handover, campaign_delay_s
 from kvstore.replica.leadership.health import Health
 from kvstore.replica.membership import reconfiguration
+from kvstore.replica.membership.reconfiguration import Coordinator
+from kvstore.replica.replica import Replica
 from kvstore.replica.storage import quota
 from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
 from kvstore.replica.storage.quota import Quota
@@ -22,6 +25,7 @@ _SCENARIOS: Final = "tests/sim/test_step_aside.py"
 
 _PRIORITY: Final = "tests/sim/test_leader_priority.py"
 _STALLS: Final = "tests/sim/test_stalled_state.py"
+_LINKS: Final = "tests/sim/test_slow_links.py"
 _CLIENTS: Final = "tests/server/test_stalled_state.py"
 
 MUTANTS: Final = (
@@ -125,6 +129,46 @@ MUTANTS: Final = (
         "removes a voter that an impaired one cannot replace",
         Edit(reconfiguration._check_impairments, "if is_quorum(target, working):", "if True:"),
         test="tests/replica/membership/test_changes.py::test_change_that_relies_on_an_impaired_voter_is_refused",
+    ),
+    Mutant(
+        "answers a heartbeat with its health from before a pause",
+        Edit(Replica.receive, "self.check_health(now)", "pass"),
+        test=f"{_STALLS}::test_voter_that_resumes_with_a_stalled_state_does_not_pass_for_healthy",
+    ),
+    Mutant(
+        "believes in a silent leader unless it can campaign",
+        Edit(Paxos._on_election_timeout, "self._election.set_leader(None, self._election.ballot)", "pass"),
+        test=f"{_STALLS}::test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader",
+    ),
+    Mutant(
+        "fills the free slots with no-ops ahead of the writes",
+        Edit(
+            Coordinator._serve,
+            "self._find_end_of_earlier_proposals()",
+            "self._find_end_of_earlier_proposals(); self.displace_earlier_proposals(now)",
+        ),
+        test="tests/outages/test_findings.py::test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherited_change",
+    ),
+    # Slow links
+    Mutant(
+        "keeps leading with slow links",
+        Edit(Health.run, "self._check_links(progress, now)", "pass"),
+        test=f"{_LINKS}::test_leader_with_slow_links_hands_over_until_they_are_fast_again",
+    ),
+    Mutant(
+        "hands over to a preferred voter with slow links",
+        Edit(handover._keeps_up, "is_prompt and ", ""),
+        test=f"{_LINKS}::test_leader_with_slow_links_hands_over_until_they_are_fast_again",
+    ),
+    Mutant(
+        "trusts its links again as soon as another node leads",
+        Edit(Health._check_links, "Impairment.SLOW_LINKS in self._reasons and", "False and"),
+        test=f"{_LINKS}::test_handovers_end_if_all_links_are_slow",
+    ),
+    Mutant(
+        "keeps its waiters although it has fallen behind",
+        Edit(Health.run, "self._measure_lag(now)", "pass"),
+        test=f"{_LINKS}::test_follower_that_falls_behind_sends_its_waiters_away",
     ),
     # Leader priority
     Mutant(

@@ -14,6 +14,8 @@ PROGRESS_S: Final = 5.0
 """For the cluster to get over a fault. A client also gets `CALL_TIMEOUT_S` for each sick node that it may try."""
 LOCK_EXTRA_S: Final = 2 * LOCK_TTL_S + 6
 """A contender may wait for two leases that were not revoked, and for eight writes in a row on a slow quorum."""
+LINK_QUEUE_S: Final = 4.0
+"""A leader's handover must cross its slow link too, behind the Accepts that the followers are still receiving."""
 BACKUP_S: Final = 20.0
 JOIN_S: Final = 30.0
 RECOVERY_S: Final = 30.0
@@ -105,10 +107,12 @@ class Progress:
 
     Attributes:
         sick_nodes: How many nodes a client may try in vain.
+        extra_s: What the current faults add to every bound.
     """
 
     def __init__(self, history: History) -> None:
         self.sick_nodes = 0
+        self.extra_s = 0.0
         self._history = history
         self._now = asyncio.get_running_loop().time
         self._activities: list[Activity] = []
@@ -137,7 +141,7 @@ class Progress:
 
     def check(self) -> None:
         for activity in self._activities:
-            bound_s = PROGRESS_S + CALL_TIMEOUT_S * max(1, self.sick_nodes) + activity.extra_s
+            bound_s = PROGRESS_S + CALL_TIMEOUT_S * max(1, self.sick_nodes) + self.extra_s + activity.extra_s
             if self._now() - max(activity.succeeded_at, self._since) > bound_s:
                 error = f"; last error: {activity.last_error}" if activity.last_error else ""
                 raise Violation(activity.kind, f"no progress in the {activity.name} for {bound_s:g} s{error}")

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.acceptor_log.errors import LogRollbackDetected, StorageError
 from kvstore.state.errors import StateUnusable
+from tests.outages.checks import LINK_QUEUE_S
 from tests.outages.world import FREE_MIN_MIB, World
 from tests.virtual.disk import LOG, STATE
 
@@ -209,12 +210,14 @@ class Fault(NamedTuple):
     Attributes:
         is_steady: The cluster can tell at any time that the node is sick, and so must not come to depend on it.
         restarts: It stops or starts the node, which only one fault at a time can do.
+        extra_s: How much longer than other faults it may hold up a call.
     """
 
     inject: Callable[[Target], Coroutine[Any, Any, None]]
     weight: float = 1
     is_steady: bool = False
     restarts: bool = False
+    extra_s: float = 0.0
 
 
 SICKNESSES: Final = (
@@ -229,8 +232,8 @@ SICKNESSES: Final = (
     Fault(pause_repeatedly),
     Fault(cut_off, 3),
     Fault(cut_off_repeatedly, 2),
-    Fault(delay_links),
-    Fault(narrow_links),
+    Fault(delay_links, extra_s=LINK_QUEUE_S),
+    Fault(narrow_links, extra_s=LINK_QUEUE_S),
 )
 """Any number of nodes may have these, but progress is required only while they are a minority of the voters."""
 

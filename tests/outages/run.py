@@ -93,6 +93,7 @@ async def _sicken_minority(world: World) -> None:
     sick = sorted({node_id for node_id, _ in faults})
     is_steady = all(any(fault.is_steady for each, fault in faults if each == node_id) for node_id in sick)
     world.progress.sick_nodes = len(sick)
+    world.progress.extra_s = max((fault.extra_s for _, fault in faults), default=0.0)
     operator = Operator(world, world.fork_rng(), sick)
     async with asyncio.TaskGroup() as tasks:
         injector = _Injector(world, tasks)

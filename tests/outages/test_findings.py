@@ -117,3 +117,16 @@ async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: 
         await client.put("key", "through the leader")
         with cluster.network.cut(cluster.links(cluster.leader)):
             await client.put("key", "after")
+
+
+@pytest.mark.parametrize("links", [{"delay_s": 0.6}, {"bytes_per_s": _NARROW_BYTES_PER_S}], ids=["slow", "narrow"])
+async def test_leader_whose_own_links_are_slow_gives_way(links: dict[str, float], tmp_path: Path) -> None:
+    async with FaultyCluster(tmp_path) as cluster:
+        slow, follower = cluster.leader, cluster.node(cluster.followers[0])
+        client = cluster.client(cluster.followers[0], pipelined=False, timeout=10)
+        with cluster.network.slowed(cluster.links(slow), **links):
+            async with asyncio.timeout(10):
+                while follower.status().leader in (slow, None):
+                    await asyncio.gather(*(client.put("key", bytes(10_000)) for _ in range(4)))
+            async with asyncio.timeout(1):
+                await client.put("key", "value")

@@ -163,7 +163,8 @@ def test_late_reply_does_not_replace_a_newer_one() -> None:
     for number, context in ((2, b"newer"), (1, b"older")):
         reply = HeartbeatReply(BALLOT, heartbeat_number=number, sent_at=number, decided_end=slot(0), context=context)
         leader.record_reply(node(3), reply, decided_end=slot(5), now=3.0)
-    assert leader.reports() == {3: MemberReport(sent_at=2, decided_end=slot(0), lag_slots=5, context=b"newer")}
+    newer = MemberReport(sent_at=2, decided_end=slot(0), lag_slots=5, context=b"newer", round_trip_s=1.0)
+    assert leader.reports() == {3: newer}
     assert leader.sample_round_trip(slot(5), now=3.0) == 1.0
     assert leader.sample_round_trip(slot(5), now=4.0) is None, "each heartbeat gives one sample"
 

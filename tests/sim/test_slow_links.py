@@ -1,4 +1,4 @@
-"""Progress on links with little bandwidth and a long queue: little is sent twice, and the leader stays."""
+"""Progress on slow and narrow links: little is sent twice, and the leader changes only if that helps."""
 
 from dataclasses import dataclass
 
@@ -6,6 +6,8 @@ import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos import Heartbeat, Promise, Transfer
+from kvstore.replica.leadership.health import Serves
+from kvstore.replica.leadership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.events import LeadershipChanged, MessageDelivered, MessageSent
@@ -59,14 +61,22 @@ class Cluster:
     def links_from(self, node: int) -> list[tuple[int, int]]:
         return [(node, other) for other in self.world.machine_ids if other != node]
 
+    def prevent_handover(self) -> None:
+        for follower in (self.fast, self.slow):
+            self.world.machines[follower].replica.health.set_impairment(Impairment.SLOW_DISK, "it is no fitter")
+
     def stretch_timeouts(self) -> None:
         """Raise the leader's round trip to four election timeouts, so gradually that it stays the leader."""
+        self.prevent_handover()
         for step in range(1, 21):
-            for link in self.links_to(self.leader) + self.links_from(self.leader):
-                self.world.network.add_fault(DELAY_FAULT_ID, *link, LinkFault(delay_s=step / 10))
+            self.delay(self.leader, step / 10)
             self.world.run_for(0.5)
         self.world.run_for(8)
         assert self.world.leaders() == [self.leader]
+
+    def delay(self, node: int, delay_s: float) -> None:
+        for link in self.links_to(node) + self.links_from(node):
+            self.world.network.add_fault(DELAY_FAULT_ID, *link, LinkFault(delay_s=delay_s))
 
     def lag_slots(self, node: int) -> int:
         return self.world.consensus_checker.decided_end - self.world.state_checker.applied_end(node)
@@ -145,6 +155,8 @@ def test_follower_that_cannot_keep_up_gets_heartbeats_and_then_catches_up() -> N
 def test_leader_with_a_slow_uplink_stays_and_sends_each_value_once(through: str, puts: int, value_bytes: int) -> None:
     cluster = Cluster.start(batch_requests_max=1)
     world, size_bytes = cluster.world, 2 * puts * value_bytes
+    if value_bytes > MB:  # each holds up the heartbeats for longer than an election timeout
+        cluster.prevent_handover()
     bottleneck = world.limit_bandwidth(cluster.links_from(cluster.leader), bytes_per_s=MB, queue_s=0.4)
     changes = collect_events(world, LeadershipChanged)
     cluster.finish(
@@ -222,3 +234,55 @@ def test_slow_link_does_not_delay_a_later_election(seed: int) -> None:
     cluster.stretch_timeouts()
     world.isolate(cluster.leader)
     assert world.run_until(lambda: world.leader() not in (None, 1), within_s=world.config.recovery_timeout_s)
+
+
+@pytest.mark.parametrize("priorities", [(1, 1, 1), (2, 1, 1)], ids=str)
+def test_leader_with_slow_links_hands_over_until_they_are_fast_again(priorities: tuple[int, ...]) -> None:
+    cluster = Cluster.start(leader_priorities=priorities)
+    world = cluster.world
+    world.run_for(4)  # for the priorities to take effect
+    slow = wait_for_election(world)
+    cluster.delay(slow, 0.6)
+    assert world.run_until(lambda: world.leader() not in (None, slow), within_s=6)
+    successor = wait_for_election(world)
+    changes = collect_events(world, LeadershipChanged)
+    world.run_for(20)
+    cluster.finish([cluster.put(successor, 1)], within_s=0.1)
+    assert not changes
+
+    world.network.clear_fault(DELAY_FAULT_ID)
+    world.run_for(10)
+    assert world.leader() == (slow if priorities[0] == 2 else successor)
+
+
+def test_leader_with_a_narrow_uplink_hands_over() -> None:
+    cluster = Cluster.start()
+    world = cluster.world
+    world.limit_bandwidth(cluster.links_from(cluster.leader), bytes_per_s=20_000, queue_s=5)
+    for _ in range(40):
+        cluster.put(cluster.fast, 4_000)
+        world.run_for(0.25)
+    assert world.leader() in (cluster.fast, cluster.slow)
+    cluster.finish([cluster.put(cluster.fast, 1)], within_s=0.1)
+
+
+def test_handovers_end_if_all_links_are_slow() -> None:
+    cluster = Cluster.start()
+    world = cluster.world
+    for node in world.machine_ids:
+        cluster.delay(node, 0.6)
+    world.run_for(40)
+    changes = collect_events(world, LeadershipChanged)
+    world.run_for(60)
+    cluster.finish([cluster.put(cluster.fast, 1)], within_s=5)
+    assert not changes
+
+
+def test_follower_that_falls_behind_sends_its_waiters_away() -> None:
+    cluster = Cluster.start()
+    world, health = cluster.world, cluster.world.machines[cluster.slow].replica.health
+    world.limit_bandwidth(cluster.links_to(cluster.slow), bytes_per_s=100_000, queue_s=0.4)
+    for _ in range(50):
+        cluster.finish([cluster.put(cluster.leader, 20_000)], within_s=1)
+    assert world.run_until(lambda: health.status.serves is Serves.WITHOUT_APPLYING, within_s=5)
+    assert world.run_until(lambda: not health.status.impairments, within_s=15)

@@ -9,6 +9,7 @@ from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, PutResponse
 
 from kvstore.replica.leadership.health import Serves
+from kvstore.replica.membership.changes import RemoveMember
 from kvstore.replica.steps import CheckpointState, Step
 from kvstore.sim import World
 from kvstore.sim.linearizability.history import Unknown
@@ -161,3 +162,33 @@ def test_node_with_a_stalled_log_serves_until_its_backlog_is_full() -> None:
     assert world.run_until(lambda: machine.replica.health.status.serves is Serves.WITHOUT_APPLYING, within_s=2.0)
     assert world.run_until(lambda: not machine.replica.health.status.impairments, within_s=10.0)
     assert read(world, machine.id, b"k") == bytes(1000)
+
+
+def test_voter_that_resumes_with_a_stalled_state_does_not_pass_for_healthy() -> None:
+    world = start_world()
+    leader = wait_for_election(world)
+    sick, healthy = (node for node in world.machine_ids if node != leader)
+    write(world, leader, b"k", b"v")
+    world.run_for(0.5)
+    with stalled_state(world, sick):
+        world.pause(sick)
+        world.run_for(2.0)
+        outcomes = world.change_membership(leader, RemoveMember(healthy))
+        world.run_for(0.3)
+        world.resume(sick)
+        wait(world, lambda: bool(outcomes))
+        assert outcomes[0] is not None
+        assert outcomes[0].refusal is not None
+
+
+def test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader() -> None:
+    world = start_world()
+    leader = wait_for_election(world)
+    sick, successor = (world.machines[node] for node in world.machine_ids if node != leader)
+    slow_down(world, sick.id, sync_s=1000.0)
+    world.machines[leader].run_on_replica(
+        lambda replica, now: replica.transfer_leadership(now, to=successor.acceptor_id)
+    )
+    wait(world, lambda: sick.status().leader == successor.acceptor_id)
+    world.isolate(sick.id)
+    assert world.run_until(lambda: sick.status().leader is None, within_s=2.5 * world.config.election_timeout_s)

@@ -17,10 +17,10 @@ from math import inf
 from typing import Final
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.effects import ClusterProgress
+from kvstore.paxos.effects import ClusterProgress, MemberReport
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.leadership.health import VERDICTS, Fitness, is_joint_quorum, judge, live_verdicts
-from kvstore.replica.leadership.member_state import MemberState, publish
+from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
 CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
 _BACKOFF_MAX: Final = 64
@@ -81,7 +81,8 @@ class Handover:
 
         first = min(since.values())
         is_urgent = is_retiring or now - max(first, self._could_lead_at) >= timeout_s / 2
-        if not is_urgent and now - first < self.wait_timeouts * timeout_s:
+        # Not the adapted timeout, which a leader's slow links would stretch.
+        if not is_urgent and now - first < self.wait_timeouts * paxos.config.election_timeout_s:
             return
         # A better voter whose first reply merely came a little later saves a second transfer.
         successor = _fittest([voter for voter in since if is_urgent or since[voter] < first + timeout_s], progress)
@@ -101,14 +102,21 @@ def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
 
 
 def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
-    """Return a voter's fitness and priority. One that is not known to have caught up is no better than stalled."""
+    """Return a voter's fitness and priority. One that is not known to keep up is no better than stalled."""
     if (report := progress.reports.get(voter)) is None:
         return Fitness.STALLED, 0
     state = MemberState.decode(report.context)
     verdict = judge(state.impairments)
-    if verdict.may_lead and report.lag_slots <= CAUGHT_UP_LAG_SLOTS_MAX:
+    if verdict.may_lead and _keeps_up(report, progress):
         return verdict.fitness, state.priority
     return min(verdict.fitness, Fitness.STALLED), 0
+
+
+def _keeps_up(report: MemberReport, progress: ClusterProgress) -> bool:
+    """Return whether a member has caught up and answers in time, which a leader with slow links cannot judge."""
+    is_leader_slow = Impairment.SLOW_LINKS in MemberState.decode(progress.reports[progress.leader].context).impairments
+    is_prompt = is_leader_slow or report.round_trip_s <= progress.election_timeout_s
+    return is_prompt and report.lag_slots <= CAUGHT_UP_LAG_SLOTS_MAX
 
 
 def _fittest(voters: list[AcceptorId], progress: ClusterProgress) -> AcceptorId | None:

@@ -65,6 +65,7 @@ VERDICTS: Final = {
     #                                        fitness           votes  room   ready  serves
     Impairment.NONE:                 Verdict(Fitness.HEALTHY,  True,  True,  True,  Serves.EVERYTHING),
     Impairment.SLOW_DISK:            Verdict(Fitness.DEGRADED, True,  True,  False, Serves.EVERYTHING),
+    Impairment.SLOW_LINKS:           Verdict(Fitness.DEGRADED, True,  True,  True,  Serves.EVERYTHING),
     Impairment.LOW_DISK_SPACE:       Verdict(Fitness.DEGRADED, True,  False, False, Serves.EVERYTHING),
     Impairment.STALLED_LOG:          Verdict(Fitness.STALLED,  False, True,  True,  Serves.EVERYTHING),
     Impairment.STALLED_STATE:        Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
@@ -145,15 +146,10 @@ class Health:
         if self._slow_syncs_s > _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
             self._suspect(Impairment.SLOW_DISK, f"the disk is slow: the last sync took {1000 * duration_s:.0f} ms", now)
 
-    def on_heartbeat(self, heartbeat: Heartbeat, now: float) -> None:
+    def on_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Note a heartbeat that Paxos has handled."""
-        if heartbeat.ballot != self._paxos.ballot:
-            return
-        self._leader_context, self._announced_end = heartbeat.context, heartbeat.decided_end
-        # A former leader that got nothing decided stays impaired for as long as it cannot follow the new one either.
-        until = self._suspected_until.get(Impairment.NO_PROGRESS)
-        if until is not None and self._paxos.decided_end < heartbeat.decided_end:
-            self._suspected_until[Impairment.NO_PROGRESS] = max(until, now + 2 * self._timeout_s)
+        if heartbeat.ballot == self._paxos.ballot:
+            self._leader_context, self._announced_end = heartbeat.context, heartbeat.decided_end
 
     def check_disk(self, now: float, *, syncing_since: float, checkpointing_since: float, is_backlogged: bool) -> None:
         """Look for stalls, given when the log's sync and the state's checkpoint began (inf if none is under way)."""
@@ -174,6 +170,7 @@ class Health:
         if progress is not None and self._is_stuck(progress, patience_timeouts * progress.election_timeout_s):
             reason = "as leader, it got nothing decided although a quorum answered heartbeats"
             self._suspect(Impairment.NO_PROGRESS, reason, now)
+        self._check_links(progress, now)
         for impairment in [each for each, until in self._suspected_until.items() if now >= until]:
             del self._suspected_until[impairment], self._reasons[impairment]
         self.set_impairment(Impairment.LAGGING, None)
@@ -199,6 +196,22 @@ class Health:
             impairments, "; ".join(map(self._reasons.__getitem__, impairments)), has_stepped_aside, serves
         )
 
+    def _check_links(self, progress: ClusterProgress | None, now: float) -> None:
+        """Blame this node's links for slow round trips while it leads, until some leader's are fast.
+
+        Only a leader measures them, and it cannot tell its own links from the network's. If all are slow, each voter
+        therefore leads once, after which none is fitter than another.
+        """
+        paxos, since = self._paxos, now - self._timeout_s
+        if progress is None:
+            is_slow = Impairment.SLOW_LINKS in self._reasons and 2 * paxos.round_trip_timeout_s > self._timeout_s
+        else:
+            is_slow = progress.leader_since < since and not is_joint_quorum(paxos, progress.replied_since(since))
+        if is_slow:
+            reason = f"the network is slow: as leader, it waited over {self._timeout_s:g} s for a quorum's replies"
+            # Long enough to bridge the bursts of a narrow link, and too short for one delay to cause a handover.
+            self._suspect(Impairment.SLOW_LINKS, reason, now, timeouts=_LAG_TIMEOUTS)
+
     def _measure_lag(self, now: float) -> None:
         """Time how long this node takes to reach one of the leader's announcements after another."""
         paxos = self._paxos
@@ -211,9 +224,9 @@ class Health:
         elif is_late:
             self._is_lagging = True
 
-    def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
+    def _suspect(self, impairment: Impairment, reason: str, now: float, timeouts: float = _SUSPICION_TIMEOUTS) -> None:
         self._reasons[impairment] = reason
-        self._suspected_until[impairment] = now + _SUSPICION_TIMEOUTS * self._timeout_s
+        self._suspected_until[impairment] = now + timeouts * self._timeout_s
 
     def _can_be_spared(self, verdict: Verdict) -> bool:
         """Return whether the clients would do better elsewhere.

@@ -26,6 +26,7 @@ class Impairment(enum.IntEnum):
     LEAVING = 10  # it is being removed from the cluster
     STOPPING = 11
     LAGGING = 12  # it takes too long to get the slots that the leader announces, as on a narrow link
+    SLOW_LINKS = 13  # as leader, it took longer than an election timeout to hear from a quorum
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")

@@ -1,5 +1,5 @@
 """The running node.
 
-The module `process` handles signals and fatal errors. `server` starts and stops storage, peer connections and the
-client API. `node` is the loop that performs the I/O for Paxos and the state machine.
+Read `server` first: it has the steps from the start of a node to its first put, each with a module of its own. `node`
+is the loop that then performs the I/O for Paxos and the state machine. `process` handles signals and fatal errors.
 """

@@ -1,8 +1,9 @@
-"""Background tasks that keep a node's name and addresses current in the member list, and warn if they are wrong."""
+"""Announces that a node is ready, keeps its name and addresses current in the member list, and warns of wrong ones."""
 
 import asyncio
 import contextlib
 import logging
+import os
 import shlex
 from typing import Final
 
@@ -20,7 +21,8 @@ from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.server.peer_list import format_peers
 from kvstore.system.node_output import JOINED_MESSAGE
-from kvstore.system.threads import run_in_own_thread
+from kvstore.system.platform import notify_systemd_ready
+from kvstore.system.threads import run_in_own_thread, start_in_own_thread
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +62,19 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
         timer.cancel()
     command = await run_in_own_thread(_client_command, config)  # which looks for certificate files
     logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": command})
+
+
+def notify_systemd_if_led(node: Node) -> None:
+    """Report readiness once there is a leader, as etcd does, so that `systemctl restart` waits for a quorum."""
+    if node.replica.status().leader is not None and (address := os.environ.pop("NOTIFY_SOCKET", None)):
+        start_in_own_thread(_notify_systemd, address)
+
+
+def _notify_systemd(address: str) -> None:
+    try:
+        notify_systemd_ready(address)
+    except OSError as error:
+        logger.warning("cannot report readiness to systemd", extra={"reason": error})
 
 
 def _client_command(config: ServerConfig) -> str:

@@ -355,6 +355,11 @@ class ServerConfig:
         urls = f"{self.advertise_client},{self.host_whitelist}".lower().split(",")
         return {re.sub(r"^\w+://|(:\d+)?/?$", "", url.strip()) for url in urls} - {""}
 
+    @property
+    def finalizes_upgrades(self) -> bool:
+        """Whether the node is embedded, and so has no operator to wait for, and was not told to wait anyway."""
+        return self.embedded_socket is not None and not self.hold_cluster_version
+
     def find_local_client_port(self) -> int:
         """Return a plaintext client port on the address at which this machine reaches the peer port, or 0."""
         if self.listen_peer is None or self.client_tls is not None:

@@ -10,9 +10,9 @@ from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import STEPPED_ASIDE
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.server.config import ServerConfig
-from kvstore.server.metrics import NodeState, ServerMetrics
+from kvstore.server.listening import serving_probes_only
+from kvstore.server.metrics import NodeState, NoNodeMetrics, ServerMetrics
 from kvstore.server.node import Node
-from kvstore.server.serving import serving_probes_only
 from kvstore.server.tls import NodeTls
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.timing import StageTimers
@@ -35,7 +35,8 @@ async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -
         return
     logger.warning("stepped aside; waiting for free disk space", extra={"reason": reason, "path": config.data_dir})
     metrics = CollectorRegistry()
-    metrics.register(ServerMetrics(config, StageTimers(), space, lambda: (NodeState.STEPPED_ASIDE, None)))
+    metrics.register(ServerMetrics(config, StageTimers(), space))
+    metrics.register(NoNodeMetrics(NodeState.STEPPED_ASIDE))
     async with serving_probes_only(config, tls, STEPPED_ASIDE + reason, metrics) as set_reason:
         while (reason := space.reason_not_to_start(monotonic_clock())) is not None:
             set_reason(STEPPED_ASIDE + reason)

@@ -54,20 +54,12 @@ class ServerMetrics(Collector):
 
     Args:
         timers: The durations of log syncs, of applying entries and of state database commits.
-        get_state_and_node: Returns the node's state, and the node once it exists.
     """
 
-    def __init__(
-        self,
-        config: ServerConfig,
-        timers: StageTimers,
-        disk_space: DiskSpace,
-        get_state_and_node: Callable[[], tuple[NodeState, Node | None]],
-    ) -> None:
+    def __init__(self, config: ServerConfig, timers: StageTimers, disk_space: DiskSpace) -> None:
         self._config = config
         self._timers = timers
         self._disk_space = disk_space
-        self._get_state_and_node = get_state_and_node
         self._loop_lag = Histogram(doubling_buckets(first_s=0.001, count=14))
 
     async def sample_loop_lag(self) -> None:
@@ -80,18 +72,6 @@ class ServerMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
         config, timers = self._config, self._timers
-        state, node = self._get_state_and_node()
-        has_leader = is_leader = is_learner = is_voting = False
-        if node is not None:
-            status = node.status()
-            has_leader, is_leader, is_learner = status.leader is not None, node.is_leader, status.is_learner
-            # A backlogged replica has so many decided slots left to apply that it accepts no further proposals.
-            is_voting = has_leader and not is_learner and not node.replica.is_backlogged
-        states = {each.value: each is state for each in NodeState}
-        yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
-        active = () if node is None else node.health.impairments
-        impairments = {each.name.lower(): each in active for each in Impairment if each}
-        yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
         yield _gauge_by("server_id", "etcd_server_id", "Member id, in hexadecimal.", {f"{config.node_id:x}": 1})
         yield _gauge_by("server_version", "etcd_server_version", "Version of the etcd API.", {ETCD_API_VERSION: 1})
         yield _gauge_by("release", "kvstore_build_info", "Release of kvstore.", {RELEASE: 1})
@@ -103,10 +83,6 @@ class ServerMetrics(Collector):
         yield settings
         yield from _gauges(
             ("kvstore_time_seconds", "Unix time on this node's clock.", time.time()),
-            ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
-            ("etcd_server_has_leader", "1 if this node knows a leader.", has_leader),
-            ("etcd_server_is_leader", "1 if this node is the leader.", is_leader),
-            ("etcd_server_is_learner", "1 if this node is a member without a vote.", is_learner),
             ("etcd_server_quota_backend_bytes", "Quota of the state database.", config.quota_bytes or inf),
             ("kvstore_index_quota_bytes", "Memory quota of the key index.", config.index_quota_bytes or inf),
             (
@@ -126,18 +102,42 @@ class ServerMetrics(Collector):
         yield from DroppedLines().collect()
 
 
+class NoNodeMetrics(Collector):
+    """Stands in for `NodeMetrics` while there is no node, for the reason that `state` gives."""
+
+    def __init__(self, state: NodeState) -> None:
+        self._state = state
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the state, and zeros for the roles and impairments."""
+        return _state_metrics(self._state, None)
+
+
 class NodeMetrics(Collector):
     """The metrics of a node that belongs to a cluster and has loaded its data."""
 
-    def __init__(self, node: Node, log: SqliteAcceptorLog, transport: PeerTransport) -> None:
+    def __init__(
+        self, node: Node, log: SqliteAcceptorLog, transport: PeerTransport, *, is_verified: Callable[[], bool]
+    ) -> None:
         self._node = node
         self._log = log
         self._transport = transport
+        self._is_verified = is_verified
+
+    def _state(self) -> NodeState:
+        if self._node.corruption is not None:
+            return NodeState.QUARANTINED
+        if not self._is_verified():
+            return NodeState.VERIFYING
+        if self._node.health.has_stepped_aside:
+            return NodeState.STEPPED_ASIDE
+        return NodeState.LEARNER if self._node.status().is_learner else NodeState.VOTER
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
         node, replica = self._node, self._node.replica
         status, log = replica.status(), self._log.stats()
+        yield from _state_metrics(self._state(), node)
         yield from _gauges(
             # Despite their names, these two are gauges in etcd too.
             ("etcd_server_proposals_committed_total", "Log entries known to be committed.", status.decided_end),
@@ -165,6 +165,26 @@ class NodeMetrics(Collector):
         yield from _network_metrics(self._transport)
         if node.corruption is None:
             yield from _store_metrics(node.store)
+
+
+def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
+    has_leader = is_leader = is_learner = is_voting = False
+    if node is not None:
+        status = node.status()
+        has_leader, is_leader, is_learner = status.leader is not None, node.is_leader, status.is_learner
+        # A backlogged replica has so many decided slots left to apply that it accepts no further proposals.
+        is_voting = has_leader and not is_learner and not node.replica.is_backlogged
+    states = {each.value: each is state for each in NodeState}
+    yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
+    active = () if node is None else node.health.impairments
+    impairments = {each.name.lower(): each in active for each in Impairment if each}
+    yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
+    yield from _gauges(
+        ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
+        ("etcd_server_has_leader", "1 if this node knows a leader.", has_leader),
+        ("etcd_server_is_leader", "1 if this node is the leader.", is_leader),
+        ("etcd_server_is_learner", "1 if this node is a member without a vote.", is_learner),
+    )
 
 
 def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:

@@ -96,6 +96,7 @@ class Node(ClientRequests):
         release_disk_reserve: Called when the disk is full; returns whether it freed any space.
         room_bytes: Returns by how much the node's files can grow before it is low on disk space.
         on_snapshot_offer: Called with a peer whose log lacks slots that this node needs.
+        on_quarantined: Called once, when the node stops using its state.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
         limits: The limits on request size, operations per transaction and database size.
 
@@ -117,6 +118,7 @@ class Node(ClientRequests):
         release_disk_reserve: Callable[[], bool],
         room_bytes: Callable[[], int],
         on_snapshot_offer: Callable[[AcceptorId], None],
+        on_quarantined: Callable[[StateCorrupt], None],
         election_timeout_s: float,
         limits: NodeLimits,
     ) -> None:
@@ -136,6 +138,7 @@ class Node(ClientRequests):
             post=self.post,
         )
         self._on_snapshot_offer = on_snapshot_offer
+        self._on_quarantined = on_quarantined
         self._release_disk_reserve = release_disk_reserve
         self._log = log
         self._disk_threads = ExitStack()
@@ -164,7 +167,6 @@ class Node(ClientRequests):
         self._has_nospace_alarm = False
         self._has_compacted_early = False
         self.corruption: StateCorrupt | None = None
-        self._quarantined = asyncio.Event()
         self._corrupt_alarm_decided = asyncio.Event()
 
     # Peer events
@@ -412,14 +414,8 @@ class Node(ClientRequests):
             self.corruption = error
             self._reads.fail_all(Quarantined)
             self._renewals.fail_all(Quarantined)
-            self._quarantined.set()
+            self._on_quarantined(error)
             self.post(lambda _now: self.replica.quarantine(error))
-
-    async def wait_quarantined(self) -> StateCorrupt:
-        """Wait until the node is quarantined, and return the reason."""
-        await self._quarantined.wait()
-        assert self.corruption is not None
-        return self.corruption
 
     async def wait_corrupt_alarm(self) -> None:
         """Wait until the log entry that raises this node's CORRUPT alarm is decided."""

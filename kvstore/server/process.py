@@ -16,8 +16,8 @@ from kvstore.acceptor_log.errors import DiskFull, LogRollbackDetected, StorageEr
 from kvstore.net.partitions import Partitions
 from kvstore.recovery.replica import HistoryDiverged
 from kvstore.server.config import ServerConfig
+from kvstore.server.listening import serving_probes_only
 from kvstore.server.server import Server
-from kvstore.server.serving import serving_probes_only
 from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
 from kvstore.server.tls import NodeTls
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable

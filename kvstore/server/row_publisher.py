@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore.api.errors import ApiError
 from kvstore.server.node import Node
+from kvstore.server.serving import Serving
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.row_table import RowTableWriter, table_name
 
@@ -28,21 +29,20 @@ _KEYS_PER_STEP: Final = 256
 class RowPublisher:
     """Keeps a row table up to date with an embedded node's store."""
 
-    def __init__(self, node: Node, directory: Path) -> None:
+    def __init__(self, node: Node, serving: Serving, directory: Path) -> None:
         self._node = node
+        self._serving = serving
         self._store = node.store
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
-        self._is_serving = False
         self._checkpointed_end = 0
         self._requested_slot_end = self._requested_rows_end = 0  # what the last requested checkpoint must contain
         node.membership_listeners.add(self._withdraw)  # before anything is sent to a new member
         node.add_apply_listener(self._on_applied)  # before any response
+        serving.listeners.add(self._on_serving_updated)
 
-    def set_serving(self, *, is_serving: bool) -> None:
-        """Report whether the node accepts calls."""
-        self._is_serving = is_serving
-        if not is_serving:
+    def _on_serving_updated(self) -> None:
+        if not self._serving.accepts_calls:
             self._withdraw()
 
     def _on_applied(self) -> None:
@@ -59,7 +59,7 @@ class RowPublisher:
         configurations = [self._node.configuration(), *(entry.configuration for entry in replica.configurations())]
         is_alone = all(configuration.members == (status.acceptor_id,) for configuration in configurations)
         is_elected = status.leader is not None  # filling a table any earlier would slow down the start
-        return is_alone and is_elected and self._is_serving and not self._store.auth.is_enabled
+        return is_alone and is_elected and self._serving.accepts_calls and not self._store.auth.is_enabled
 
     async def run(self) -> None:
         """Run until cancelled, or until a table cannot be created."""

@@ -4,17 +4,13 @@ Nothing else suspends or resumes the API. Whoever changes a fact has the state c
 obstacle cannot open a node that another one still keeps closed.
 """
 
-import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from prometheus_client import CollectorRegistry
-
+from kvstore.api.backend import Listeners
 from kvstore.api.frontend import Frontend, ServingState
-from kvstore.net.resolver import resolve_listener
+from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.replica.leadership.health import HealthStatus, Serves
-from kvstore.server.config import ConfigError, ServerConfig
-from kvstore.server.tls import NodeTls
+from kvstore.server.node import Node
 
 
 class StartStep(NamedTuple):
@@ -22,6 +18,9 @@ class StartStep(NamedTuple):
 
     description: str
     is_blocked: bool = False
+
+
+STARTING: Final = StartStep("this node is starting")
 
 
 class NodeFacts(NamedTuple):
@@ -59,43 +58,41 @@ def serving_state(facts: NodeFacts) -> ServingState:
     return state._replace(refuses_grpc=facts.health.serves is Serves.NOTHING)
 
 
-async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeTls) -> None:
-    """Bind the ports for clients and for metrics, or raise `ConfigError`."""
-    with reporting_bind_errors("--listen-client"):
-        for address in config.client_listeners:
-            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address))
-    with reporting_bind_errors("--listen-metrics-urls"):
-        for address in config.listen_metrics:
-            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address), probes_only=True)
+class Serving:
+    """Keeps a frontend in the state that the facts about a node call for.
 
-
-@contextlib.asynccontextmanager
-async def serving_probes_only(
-    config: ServerConfig, tls: NodeTls, reason: str, metrics: CollectorRegistry | None = None
-) -> AsyncIterator[Callable[[str], None]]:
-    """Stand in for a node that does not run: be live but not ready, and give HTTP clients and the console `reason`.
-
-    Yields:
-        A function that changes the reason.
+    Attributes:
+        accepts_calls: Whether the API is open.
+        listeners: Notified after each update, before the frontend follows it.
     """
-    frontend = Frontend({}, metrics=metrics, trusted_hosts=config.trusted_hosts)
 
-    def set_reason(reason: str) -> None:
-        frontend.set_state(ServingState(reason, refuses_grpc=True))
+    def __init__(self, frontend: Frontend, node: Node, divergence: Divergence) -> None:
+        self.frontend = frontend
+        self._node = node
+        self._divergence = divergence
+        self._start_step: StartStep | None = STARTING
+        self.accepts_calls = False
+        self.listeners = Listeners()
 
-    set_reason(reason)
-    try:
-        await bind_client_ports(frontend, config, tls)
-        await frontend.start()
-        yield set_reason
-    finally:
-        await frontend.stop(grace_s=0)
+    def set_start_step(self, step: StartStep | None) -> None:
+        """Say what the node is doing, or with None that it has started."""
+        self._start_step = step
+        self.update()
 
-
-@contextlib.contextmanager
-def reporting_bind_errors(flag: str) -> Iterator[None]:
-    """Convert bind errors to `ConfigError`: another process can take a port after the initial check."""
-    try:
-        yield
-    except OSError as error:
-        raise ConfigError(f"{flag}: {error}") from error
+    def update(self) -> None:
+        """Compute the state again. Call this whenever one of the facts may have changed."""
+        node, divergence = self._node, self._divergence
+        status, configuration = node.replica.status(), node.configuration()
+        facts = NodeFacts(
+            self._start_step,
+            # The health has these two as well, but only from its next periodic check.
+            is_corrupt=node.corruption is not None,
+            is_leaving=status.acceptor_id in configuration.leaving,
+            divergence=divergence.describe() if divergence.is_in_doubt(configuration) else None,
+            has_leader=status.leader is not None,
+            health=node.health,
+        )
+        state = serving_state(facts)
+        self.accepts_calls = state.refusal is None and not state.refuses_grpc
+        self.listeners.notify()
+        self.frontend.set_state(state)

@@ -141,8 +141,8 @@ class Node:
     """
 
     def __init__(self, cluster: VirtualCluster) -> None:
-        self.server, self.node = cluster.server(1), cluster.node(1)
-        self.scheduler = self.server._scheduler
+        self.frontend, self.node = cluster.frontend(1), cluster.node(1)
+        self.scheduler = self.frontend.scheduler
         self.slices = 0
         self._port = int(cluster.endpoint(1).rpartition(":")[2])
         self._token = ""
@@ -198,7 +198,7 @@ class Node:
         await self.node.write_all([Entry(auth={"user_delete": {"name": USER}}, credential=INTERNAL_CREDENTIAL)])
 
     async def _add_users_and_log_in(self) -> None:
-        methods, auth = self.server._frontend._dispatcher.methods, self.node.store.auth
+        methods, auth = self.frontend._dispatcher.methods, self.node.store.auth
         long_names = [f"{n}".ljust(self._large_bytes // 32, "x") for n in range(32)]
         changes = [
             {"user_delete": {"name": USER}},
@@ -255,7 +255,7 @@ class Node:
             yield ClientBatch(open={})
 
         context = Context(metadata=[("token", self._token)])
-        responses = self.server._frontend._dispatcher.methods[SESSION_PATH].stream_handler(first(), context)
+        responses = self.frontend._dispatcher.methods[SESSION_PATH].stream_handler(first(), context)
         opening = await anext(responses)
         await responses.aclose()
         session, cluster_id = opening.opened.session, opening.header.cluster_id

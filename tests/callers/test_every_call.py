@@ -232,7 +232,7 @@ async def uncharged_bytes(node: Node, case: Case, *, streams: int) -> int | None
         await node.change_values(1)
         await node.wait_until_idle()
         loop.remove_reader(connection)
-        size = reset_peak() - before - node.scheduler.held_bytes if node.server._frontend.streams else None
+        size = reset_peak() - before - node.scheduler.held_bytes if node.frontend.streams else None
     await node.wait_until_idle()
     return size
 

@@ -118,7 +118,7 @@ async def test_clients_of_a_leader_with_a_slow_disk_are_served(
     On the busy processor, one call of each connection takes about 0.25 s, and the disk takes as much again.
     """
     cluster, loop, leader = virtual_cluster, asyncio.get_running_loop(), virtual_cluster.leader
-    log, scheduler, latencies = cluster.node(leader)._log, cluster.server(leader)._scheduler, []
+    log, scheduler, latencies = cluster.node(leader)._log, cluster.frontend(leader).scheduler, []
     append, run_slice, offset_s = log.append, scheduler.run_slice, scheduler.clock() - loop.time()
 
     def slowly(seconds: float, work, *arguments, **options):
@@ -309,7 +309,7 @@ async def test_idle_streams_keep_neither_their_last_request_nor_their_last_respo
         tracemalloc.stop()
         for client in clients:
             await client.put("b", bytes(MB // 4))
-        await until(lambda: cluster.server(1)._scheduler.held_bytes < 4 * MB)
+        await until(lambda: cluster.frontend(1).scheduler.held_bytes < 4 * MB)
 
 
 @pytest.mark.slow
@@ -366,7 +366,7 @@ async def test_sessions_that_need_more_memory_than_there_is_take_turns(tmp_path)
             )
 
         await asyncio.gather(*(work(cluster.client()) for _ in range(30)))
-        assert not any(caller.cut_offs for caller in cluster.server(1)._scheduler.callers())
+        assert not any(caller.cut_offs for caller in cluster.frontend(1).scheduler.callers())
 
 
 @asynccontextmanager

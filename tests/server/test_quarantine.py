@@ -27,7 +27,7 @@ from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
-from kvstore.server import server as server_module
+from kvstore.server import background, storage
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.server import Server
 from kvstore.state.errors import StateCorrupt
@@ -104,7 +104,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
             await server.stop()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(server_module, "scrub", lambda *_: asyncio.sleep(0))
+        patch.setattr(background, "scrub", lambda *_: asyncio.sleep(0))
         asyncio.run(fill())
     return config
 
@@ -112,7 +112,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
 @pytest.fixture
 def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerConfig:
     """Return a copy of the template. The scrub is off, so that only the test's own reads find corruption."""
-    monkeypatch.setattr(server_module, "scrub", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(background, "scrub", lambda *_: asyncio.sleep(0))
     port = free_base_port(nodes=1)
     client, peer = (Address("127.0.0.1", number) for number in (port, port + 1))
     return replace(
@@ -161,7 +161,7 @@ async def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
 async def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(SnapshotTransferError, match="corrupt"):
-            async for _chunk in server._started_node().snapshots.stream(pb.SnapshotRequest()):
+            async for _chunk in server.running.node.snapshots.stream(pb.SnapshotRequest()):
                 pass
 
     corrupt(config)
@@ -170,7 +170,7 @@ async def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None
 
 async def test_quarantine_fails_waiting_reads_and_ends_snapshots(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
-        node = server._started_node()
+        node = server.running.node
         in_progress = node.snapshots.stream(pb.SnapshotRequest())
         await anext(in_progress)
         reads = asyncio.gather(node.wait_for_read_index(), node.keep_alive([LEASE]), return_exceptions=True)
@@ -207,7 +207,7 @@ async def test_node_is_live_but_unavailable_until_verified(
         await may_finish.wait()
 
     os.utime(config.data_dir / "state.db", ns=(0, 0))  # a changed timestamp triggers verification, as a crash does
-    monkeypatch.setattr(server_module, "verify_state", verify)
+    monkeypatch.setattr(storage, "verify_state", verify)
     async with unstarted_server(config) as (server, channel):
         start = await start_task(server.start())
         await has_started.wait()
@@ -235,9 +235,9 @@ async def test_node_is_live_but_unavailable_until_verified(
 @pytest.mark.parametrize(
     "task",
     [
-        "server.server.scrub",
+        "server.background.scrub",
         "server.advertise.publish_member",  # adds the node's name and URLs to the member list
-        "server.server.report_low_space",
+        "server.background.report_low_space",
         "peers.snapshot.install.SnapshotFetcher.run",
         "net.listener.Listener._accept_loop",
     ],

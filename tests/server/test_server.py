@@ -7,23 +7,31 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 from kvclient import AsyncClient, KvError
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.api.frontend import Frontend
 from kvstore.net.ports import free_base_port, is_free
-from kvstore.server import server as server_module
+from kvstore.peers.transport.transport import PeerTransport
+from kvstore.replica.replica import Replica
+from kvstore.server import listening
 from kvstore.server.config import Address, ConfigError, ServerConfig
+from kvstore.server.node import Node
 from kvstore.server.process import serve
 from kvstore.server.server import Server
+from kvstore.state.store import Store
 from kvstore.system.processes import wait_until
 from tests.acceptor_log.helpers import hide_rows
 from tests.api.auth.helpers import read_audit_log
 from tests.server.helpers import node_config, running_server
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, until
 
 
 @pytest.fixture
@@ -47,10 +55,78 @@ async def test_node_publishes_its_name_and_urls_and_stop_is_idempotent(config: S
     assert is_free(str(config.listen_peer))
 
 
+async def test_stop_releases_nothing_that_a_later_step_needs(
+    config: ServerConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = [
+        (Node, "wait_for_handover"),
+        (Frontend, "stop"),
+        (Node, "stop"),
+        (Replica, "commit_state"),
+        (PeerTransport, "close"),
+        (Store, "close"),
+        (SqliteAcceptorLog, "close"),
+    ]
+    calls = []
+
+    def record(owner: type, name: str) -> None:
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, **k: (calls.append((owner, name)), method(*a, **k))[1])
+
+    async with running_server(config) as (_, client):
+        await client.put("key", "value")
+        for step in steps:
+            record(*step)
+    rest = iter(calls)  # a subsequence, because the loop commits too, and the frontend is drained and later closed
+    assert all(step in rest for step in steps), calls
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", [Server.stop, Server.crash])
+@pytest.mark.parametrize(
+    "step",
+    [
+        "startup.Startup.check_cluster",
+        "membership.PeerTransport.listen",
+        "storage.verify_state",
+        "server.prepare_to_serve",
+    ],
+)
+async def test_start_answers_probes_and_can_be_abandoned_at_each_step(
+    config: ServerConfig, monkeypatch: pytest.MonkeyPatch, step: str, end: Callable[[Server], Awaitable[None]]
+) -> None:
+    async with running_server(config) as (server, client):
+        await client.put("key", "value")
+        await server.crash()  # so that the next start verifies the state
+    is_reached, earlier_tasks = asyncio.Event(), asyncio.all_tasks()
+
+    async def hang(*_arguments: object, **_options: object) -> None:
+        is_reached.set()
+        await asyncio.Future()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(f"kvstore.server.{step}", hang)
+        server = Server(config)
+        start = asyncio.create_task(server.start())
+        await asyncio.wait_for(is_reached.wait(), WAIT_S)
+        url = f"http://{config.listen_client}"
+        (await asyncio.to_thread(urlopen, f"{url}/livez", timeout=WAIT_S)).close()
+        with pytest.raises(HTTPError, match="503") as refusal:
+            await asyncio.to_thread(urlopen, f"{url}/readyz", timeout=WAIT_S)
+        refusal.value.close()
+        start.cancel()
+        await asyncio.wait([start])
+        await end(server)
+    assert not server.failure.done()
+    await until(lambda: asyncio.all_tasks() <= earlier_tasks)
+    async with running_server(config) as (_, client):  # which needs the ports and the directory's lock
+        assert await client.get("key") is not None
+
+
 @pytest.mark.parametrize("flag", ["--listen-client", "--peers"])
 async def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
     # Skip the early check of the ports, so that the error comes from opening the listener itself.
-    monkeypatch.setattr(server_module, "check_bind", lambda _address: None)
+    monkeypatch.setattr(listening, "check_bind", lambda _address: None)
     address = config.listen_client if flag == "--listen-client" else config.listen_peer
     server = Server(config)
     with (

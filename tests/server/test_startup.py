@@ -41,7 +41,7 @@ async def cluster_with_auth(directory: Path) -> AsyncIterator[tuple[ServerConfig
 
 async def start_and_count_members(config: ServerConfig) -> int:
     async with running_server(config) as (server, _):
-        return len(server.configuration().members)
+        return len(server.running.node.configuration().members)
 
 
 @pytest.mark.slow
@@ -138,8 +138,10 @@ async def test_last_member_restarts_with_an_outdated_list(tmp_path: Path, initia
 @pytest.mark.slow
 @pytest.mark.parametrize("flag", ["listen_peer", "advertise_peer"])
 async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, flag: str) -> None:
-    address = f"127.0.0.1:{free_base_port(nodes=1) + 1}"
-    config = ServerConfig.build(id=1, data_dir=str(tmp_path / "1"), **{flag: address})
+    port = free_base_port(nodes=1)
+    address = f"127.0.0.1:{port + 1}"
+    flags = {flag: address, "listen_client": f"127.0.0.1:{port}"}
+    config = ServerConfig.build(id=1, data_dir=str(tmp_path / "1"), **flags)
     with pytest.raises(ClusterMismatch, match=r"--replace.*--peers"):
         await start_and_count_members(config)
     assert not config.data_dir.exists()
@@ -148,7 +150,7 @@ async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, 
     with pytest.raises(ClusterMismatch, match="--replace"):
         await start_and_count_members(config)
 
-    advised = ServerConfig.build(id=1, peers=f"1={address}", data_dir=str(config.data_dir), **{flag: address})
+    advised = ServerConfig.build(id=1, peers=f"1={address}", data_dir=str(config.data_dir), **flags)
     assert await start_and_count_members(advised) == 1
 
 

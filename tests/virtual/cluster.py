@@ -20,11 +20,11 @@ from typing import Any, Self
 
 from kvclient import AsyncClient
 
+from kvstore.api.frontend import Frontend
 from kvstore.net.partitions import NODES_MAX
 from kvstore.net.ports import free_base_port
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
-from kvstore.server.server import Server
 from kvstore.testing.devcluster.base import ClusterLayout, next_node_id
 from tests.virtual.servers import Servers, server_config
 from tests.waiting import WAIT_S, until
@@ -89,8 +89,8 @@ class VirtualCluster(ClusterLayout):
     def config(self, node_id: int) -> ServerConfig:
         return server_config(self._settings(node_id) | self.settings, self.certs)
 
-    def server(self, node_id: int) -> Server:
-        return self._servers.running[node_id]
+    def frontend(self, node_id: int) -> Frontend:
+        return self._servers.running_node(node_id).serving.frontend
 
     def node(self, node_id: int) -> Node:
         return self._servers.node(node_id)

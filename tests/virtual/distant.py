@@ -30,7 +30,7 @@ class DistantCluster(VirtualCluster):
                 await proxies.enter_async_context(proxy.listening(int(self._proxy_address(node_id).split(":")[1])))
             await super().__aenter__()
             for node_id in self.node_ids:  # the scheduler's clock is real, and would not see the distance
-                self.server(node_id)._scheduler.writes._clock = time.monotonic
+                self.frontend(node_id).scheduler.writes._clock = time.monotonic
             self._proxies = proxies.pop_all()
         return self
 

@@ -13,6 +13,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import node_id_of
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
+from kvstore.server.running import RunningNode
 from kvstore.server.server import Server
 from kvstore.server.startup import NodeRemoved
 from kvstore.testing.cluster import NodeFailed
@@ -44,8 +45,13 @@ class Servers:
         self._exits: list[asyncio.Task[None]] = []
         self.failures: list[tuple[int, BaseException]] = []
 
+    def running_node(self, node_id: int) -> RunningNode:
+        running = self.running[node_id].running
+        assert running is not None, f"node {node_id} has not started"
+        return running
+
     def node(self, node_id: int) -> Node:
-        return self.running[node_id]._started_node()
+        return self.running_node(node_id).node
 
     def start(self, config: ServerConfig) -> None:
         """Start a server without waiting for it."""
@@ -86,7 +92,7 @@ class Servers:
         return is_published and node_id not in map(node_id_of, joining)
 
     def leads_majority(self, node_id: int) -> bool:
-        statuses = {i: status for i, server in self.running.items() if (status := server.status())}
+        statuses = {i: self.node(i).replica.status() for i, server in self.running.items() if server.running}
         if (own := statuses.get(node_id)) is None or own.role is not Role.LEADER:
             return False
         supporters = [
@@ -94,7 +100,7 @@ class Servers:
             for i, status in statuses.items()
             if status.leader == own.acceptor_id and self._are_connected(node_id, i)
         ]
-        return is_quorum(self.running[node_id].configuration(), supporters)
+        return is_quorum(self.node(node_id).configuration(), supporters)
 
     async def serves_linearizable_reads(self, node_id: int) -> bool:
         with suppress(TimeoutError):

@@ -45,9 +45,6 @@ MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
 class PeerHandler(Protocol):
     """Answers the requests of peers and receives their messages. The `on_` methods must not raise."""
 
-    def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
-        """Answer a request for this node's identity, which the nodes of a new cluster send each other."""
-
     async def handle_join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
         """Answer a request to become a member, or raise `CallRejected` or `MalformedMessage`."""
 
@@ -87,9 +84,10 @@ class PeerHandler(Protocol):
 
 
 class PeerTransport:
-    """Sends messages to peers, and delivers theirs to `handler` on the event loop.
+    """Sends messages to peers, and delivers theirs on the event loop to the handler that `connect` is given.
 
     Args:
+        handle_hello: Answers a request for this node's identity, which the nodes of a new cluster send each other.
         handshaker: Creates this node's handshakes and verifies those of its peers.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
@@ -98,10 +96,12 @@ class PeerTransport:
         local_client_port: See `PeerListener`.
     """
 
+    _handler: PeerHandler  # before `connect` there are no links, and the listener refuses the calls that need it
+
     def __init__(
         self,
-        handler: PeerHandler,
         *,
+        handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handshaker: Handshaker,
         listen_addresses: Sequence[str],
         connector: Connector,
@@ -113,13 +113,15 @@ class PeerTransport:
         scheduler: Scheduler | None = None,
         local_client_port: int = 0,
     ) -> None:
-        self._handler = handler
         self._handshaker = handshaker
         self._acceptor_id = handshaker.acceptor_id
         self._connector = connector
         self._certificate_checker = certificate_checker
         self._rng = rng
-        self._link_state = LinkState(on_up=handler.on_link_up, on_lost=handler.on_link_lost)
+        self._link_state = LinkState[AcceptorId](
+            on_up=lambda peer: self._handler.on_link_up(peer),  # noqa: PLW0108 - there is no handler yet
+            on_lost=lambda peer: self._handler.on_link_lost(peer),  # noqa: PLW0108
+        )
         self._compared_run: Run | None = None
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
         self._message_filter = message_filter
@@ -138,14 +140,14 @@ class PeerTransport:
             tls=connector.tls,
             certificate_checker=self._certificate_checker,
             verify=lambda handshake: handshaker.verify(handshake, self._configuration),
-            handle_hello=handler.handle_hello,
-            handle_join=handler.handle_join,
+            handle_hello=handle_hello,
+            handle_join=lambda request, certificate: self._handler.handle_join(request, certificate),  # noqa: PLW0108
             on_handshake=self._on_handshake,
-            on_messages=handler.on_messages if message_filter is None else self._deliver,
+            on_messages=self._deliver,
             on_diverged=self._handle_divergence,
             heard_from=self._report_partial_message,
             on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
-            open_snapshot=handler.open_snapshot,
+            open_snapshot=lambda request: self._handler.open_snapshot(request),  # noqa: PLW0108
             scheduler=scheduler,
             local_client_port=local_client_port,
         )
@@ -154,10 +156,10 @@ class PeerTransport:
         """Open the peer port and return its number. Only `Hello` is served until `connect`. Raises `OSError`."""
         return await self._listener.start(self._spawn)
 
-    def connect(self, cluster_id: bytes, configuration: ClusterConfiguration) -> None:
+    def connect(self, handler: PeerHandler, cluster_id: bytes, configuration: ClusterConfiguration) -> None:
         """Start dialing the other members and accepting their streams."""
         assert self._cluster_id is None, "already connected to a cluster"
-        self._cluster_id = cluster_id
+        self._handler, self._cluster_id = handler, cluster_id
         self._listener.mark_bootstrapped()  # enables the RPCs other than `Hello`
         self.set_members(configuration)
 
@@ -348,7 +350,7 @@ class PeerTransport:
             )
 
     def _deliver(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
-        if self._allows(sender, self._acceptor_id):
+        if self._message_filter is None or self._allows(sender, self._acceptor_id):
             self._handler.on_messages(sender, messages)
 
     def _report_partial_message(self, sender: AcceptorId, channel: Channel) -> None:

@@ -30,7 +30,7 @@ class Peer:
         self.store, self.events = new_store(), Mock(spec=PeerHandler)
         self.handshaker = LogHandshaker(log, self.store, start_id=node_id)
         self.transport = PeerTransport(
-            self.events,
+            handle_hello=Mock(),
             connector=Connector(tls=None),
             certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
             handshaker=self.handshaker,
@@ -60,7 +60,7 @@ async def connected_peers(*, second_has_applied: int | None = None) -> AsyncIter
         for peer in (one, two):
             await peer.transport.listen()
             stack.push_async_callback(peer.transport.close, grace_s=0)
-            peer.transport.connect(cluster.cluster_id, cluster.configuration)
+            peer.transport.connect(peer.events, cluster.cluster_id, cluster.configuration)
         await until(lambda: one.events.on_link_up.called and two.events.on_link_up.called)
         yield one, two
 

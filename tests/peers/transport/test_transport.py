@@ -60,7 +60,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     )
     async with fake_peer(script) as address:
         transport = PeerTransport(
-            handler,
+            handle_hello=Mock(),
             connector=Connector(tls=None),
             # The checker takes the peers' addresses to match certificates against. Without TLS, it needs none.
             certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
@@ -74,7 +74,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         configuration = ClusterConfiguration(
             epoch=1, voters=tuple(addresses), addresses=addresses, storage_ids=storage_ids
         )
-        transport.connect(CLUSTER_ID, configuration)
+        transport.connect(handler, CLUSTER_ID, configuration)
         await until(lambda: min(attempts.values()) >= 3)  # a third attempt shows that the second was rejected
         await transport.close(grace_s=0)
     return events

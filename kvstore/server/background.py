@@ -1,0 +1,63 @@
+"""The tasks that accompany a node while it serves clients."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from kvstore.acceptor_log.directory import DataDirectory
+from kvstore.acceptor_log.errors import DirectoryUnusable
+from kvstore.api.auth.audit import AuditLog
+from kvstore.api.auth.root_reset import apply_root_password_reset
+from kvstore.net import unix
+from kvstore.peers.transport.transport import PeerTransport
+from kvstore.recovery.integrity import scrub
+from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable
+from kvstore.server.config import Address, ServerConfig
+from kvstore.server.disk_space import report_low_space
+from kvstore.server.row_publisher import RowPublisher
+from kvstore.server.running import RunningNode
+from kvstore.server.storage import Storage
+from kvstore.server.stuck_readers import leave_stuck_readers
+from kvstore.server.supervisor import Work
+
+_FILE_CHECK_S: Final = 0.5
+
+
+def background_tasks(
+    config: ServerConfig,
+    running: RunningNode,
+    storage: Storage,
+    transport: PeerTransport,
+    *,
+    audit: AuditLog,
+    fail: Callable[[BaseException], None],
+) -> dict[str, Work]:
+    """Return the tasks by name, for `Supervisor.running`. `fail` ends the node."""
+    node, directory, acceptor_id = running.node, storage.log.directory, storage.log.acceptor_id
+    tasks: dict[str, Work] = {}
+    if config.embedded_socket is not None:
+        tasks["row table"] = RowPublisher(node, running.serving, directory.path).run()
+    return tasks | {
+        # Bring this node's name, URLs and peer address up to date in the replicated member list.
+        "publish": announce_ready(config, node, acceptor_id),
+        "peer address": publish_peer_address(config, node, acceptor_id),
+        "disk space": report_low_space(storage.disk_space, node),
+        "readers": leave_stuck_readers(node, directory.state, storage.disk_space),
+        "files": _fail_without_files(directory, config.embedded_socket, fail),
+        "scrub": scrub(directory.state, node.read_decided, node.replica.status),
+        # An operator may have left a new root password in the data directory while the node was stopped.
+        "root password": apply_root_password_reset(config.data_dir, node, audit),
+        "reachability": warn_while_unreachable(config, transport),
+    }
+
+
+async def _fail_without_files(
+    directory: DataDirectory, embedded_socket: Address | None, fail: Callable[[BaseException], None]
+) -> None:
+    """Fail once another program has deleted a file that the node needs. The log also checks at each write."""
+    # The users of an embedded node restart it, and it then binds its socket again.
+    sockets = [Path(embedded_socket.host.removeprefix(unix.SCHEME))] if embedded_socket else []
+    while (missing := directory.find_missing(directory.state, *sockets)) is None:  # noqa: ASYNC110 - no portable event
+        await asyncio.sleep(_FILE_CHECK_S)
+    fail(DirectoryUnusable(missing, reason="it has been deleted or moved"))

@@ -1,0 +1,76 @@
+"""The client port of a starting node. It opens early, so that the probes answer however long the start takes."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+
+from kvstore.api.callers import CallerMetrics
+from kvstore.api.frontend import Frontend
+from kvstore.api.metrics import RequestMetrics
+from kvstore.callers import Scheduler
+from kvstore.server.config import ServerConfig
+from kvstore.server.listening import bind_client_ports
+from kvstore.server.memory import process_memory
+from kvstore.server.metrics import NodeMetrics, NodeState, NoNodeMetrics, ServerMetrics
+from kvstore.server.serving import STARTING, NodeFacts, StartStep, serving_state
+from kvstore.server.storage import Storage
+from kvstore.server.supervisor import Supervisor
+from kvstore.server.tls import NodeTls
+from kvstore.state.store import Phase
+
+
+class ClientPort(NamedTuple):
+    """A frontend that listens, with what it serves at `/metrics`. It has no API methods yet."""
+
+    frontend: Frontend
+    metrics: CollectorRegistry
+    request_metrics: RequestMetrics
+    no_node_metrics: NoNodeMetrics
+
+    def show_start_step(self, step: StartStep) -> None:
+        """Give `step` as the reason for refusing calls. Once there is a node, its `Serving` decides instead."""
+        self.frontend.set_state(serving_state(NodeFacts(step)))
+
+    def show_node_metrics(self, node_metrics: NodeMetrics) -> None:
+        """Replace the metrics which say that there is no node."""
+        self.metrics.unregister(self.no_node_metrics)
+        self.metrics.register(node_metrics)
+
+
+@asynccontextmanager
+async def open_client_port(
+    config: ServerConfig, storage: Storage, tls: NodeTls, supervisor: Supervisor, *, owns_process: bool
+) -> AsyncIterator[ClientPort]:
+    """Listen for clients and probes, or raise `ConfigError`. See `Server` for `owns_process`."""
+    store = storage.store
+    scheduler = Scheduler(
+        memory_max=config.client_memory_max_bytes,
+        process=process_memory(lambda: store.key_index.memory_bytes) if owns_process else None,
+        is_applying=lambda: store.phase is Phase.IN_SLOT,
+    )
+    server_metrics = ServerMetrics(config, store.timers, storage.disk_space)
+    no_node_metrics = NoNodeMetrics(NodeState.STARTING)
+    request_metrics = RequestMetrics(store.timers, slow_s=config.slow_request_s)
+    metrics = CollectorRegistry()
+    for collector in (ProcessCollector(registry=None), tls, CallerMetrics(scheduler), server_metrics, no_node_metrics):
+        metrics.register(collector)
+    frontend = Frontend(
+        {},
+        metrics=metrics,
+        request_metrics=request_metrics,
+        request_bytes_max=config.request_bytes_max,
+        scheduler=scheduler,
+        trusted_hosts=config.trusted_hosts,
+        on_corruption=supervisor.report_corruption,
+    )
+    port = ClientPort(frontend, metrics, request_metrics, no_node_metrics)
+    port.show_start_step(STARTING)
+    async with supervisor.running({"event loop lag": server_metrics.sample_loop_lag()}):
+        try:
+            await bind_client_ports(frontend, config, tls)
+            await frontend.start(supervisor.spawn)
+            yield port
+        finally:
+            await frontend.stop(grace_s=0)  # a node that ran has drained its clients already

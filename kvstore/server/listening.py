@@ -1,0 +1,93 @@
+"""Checks and binds a node's ports, with errors that name the flag to correct."""
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator
+
+from prometheus_client import CollectorRegistry
+
+from kvstore.api.frontend import Frontend, ServingState
+from kvstore.net.ports import check_bind
+from kvstore.net.resolver import resolve_listener
+from kvstore.paxos.types import NodeId
+from kvstore.server.config import ConfigError, ServerConfig
+from kvstore.server.peer_list import standard_client_ports
+from kvstore.server.settings import Remedy
+from kvstore.server.tls import NodeTls
+from kvstore.system.threads import run_in_own_thread
+
+logger = logging.getLogger(__name__)
+
+
+async def check_ports(config: ServerConfig) -> None:
+    """Raise `ConfigError` if a port cannot be bound, and warn about ports that expose plaintext."""
+    await run_in_own_thread(_check_ports, config)  # which resolves names
+
+
+def _check_ports(config: ServerConfig) -> None:
+    listeners = {"--listen-client": config.client_listeners, config.listen_peer_flag: config.peer_listeners}
+    for flag, addresses in listeners.items():
+        for address in addresses:
+            if not address.is_unix and (problem := check_bind(str(address))):
+                remedies = _find_other_client_port(config) if config.client_listeners == (address,) else ()
+                if flag == "--peers":
+                    problem += (
+                        f". That is the entry of node {config.node_id}. A list without ids is numbered by position, "
+                        "so all nodes need it in the same order"
+                    )
+                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}", *remedies)
+    if exposed := config.exposed_plaintext_addresses():
+        logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
+
+
+def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
+    """Propose a free client port, unless the cause is the host, or that this node is running already."""
+    host = config.listen_client.host
+    if config.name or check_bind(f"{host}:0") or any(check_bind(str(address)) for address in config.peer_listeners):
+        return ()
+    # Skip as many ports as there are nodes, because those that have yet to start will want theirs.
+    ports = standard_client_ports(config.peers.values(), NodeId(config.node_id + len(config.peers)))
+    free = next((f"{host}:{port}" for port in ports if not check_bind(f"{host}:{port}")), None)
+    return (Remedy("To serve clients on another port", {"listen_client": free}),) if free else ()
+
+
+async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeTls) -> None:
+    """Bind the ports for clients and for metrics, or raise `ConfigError`."""
+    with reporting_bind_errors("--listen-client"):
+        for address in config.client_listeners:
+            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address))
+    with reporting_bind_errors("--listen-metrics-urls"):
+        for address in config.listen_metrics:
+            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address), probes_only=True)
+
+
+@contextlib.asynccontextmanager
+async def serving_probes_only(
+    config: ServerConfig, tls: NodeTls, reason: str, metrics: CollectorRegistry | None = None
+) -> AsyncIterator[Callable[[str], None]]:
+    """Stand in for a node that does not run: be live but not ready, and give HTTP clients and the console `reason`.
+
+    Yields:
+        A function that changes the reason.
+    """
+    frontend = Frontend({}, metrics=metrics, trusted_hosts=config.trusted_hosts)
+
+    def set_reason(reason: str) -> None:
+        frontend.set_state(ServingState(reason, refuses_grpc=True))
+
+    set_reason(reason)
+    try:
+        await bind_client_ports(frontend, config, tls)
+        await frontend.start()
+        yield set_reason
+    finally:
+        await frontend.stop(grace_s=0)
+
+
+@contextlib.contextmanager
+def reporting_bind_errors(flag: str) -> Iterator[None]:
+    """Convert bind errors to `ConfigError`: another process can take a port after the initial check."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{flag}: {error}") from error

@@ -1,0 +1,163 @@
+"""Makes a starting node a member of its cluster, and opens its peer port. `startup` has the calls that this takes."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from random import Random
+from typing import Final, NamedTuple
+
+from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.identity import PeerCertificateChecker
+from kvstore.peers.transport.transport import MessageFilter, PeerTransport
+from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.server.client_port import ClientPort
+from kvstore.server.config import ServerConfig
+from kvstore.server.listening import reporting_bind_errors
+from kvstore.server.startup import STRAGGLER_WAIT_S, Startup, refusal_to_start_empty
+from kvstore.server.storage import Storage
+from kvstore.server.supervisor import Supervisor, cancel_and_wait
+from kvstore.server.tls import NodeTls
+from kvstore.state.auth import ROOT
+from kvstore.state.restore import describe_restored_backup
+from kvstore.state.store import Store
+from kvstore.system.platform import boot_id, monotonic_clock
+from kvstore.system.release import RELEASE
+from kvstore.system.threads import run_in_own_thread
+
+_PEER_GRACE_S: Final = 0.5
+
+
+class Membership(NamedTuple):
+    """A node's place in its cluster.
+
+    Attributes:
+        cluster: The cluster as the node's log described it at the start.
+        is_new: Whether the node has founded or joined the cluster in this start.
+        transport: Listens, but only tells callers who this node is until it is connected.
+        startup: Fetches the state from the other members, if the node needs that.
+        start_id: Tells the peers this start of the node from all others.
+        clock: The cluster's time, as this node's clock and the peers' handshakes tell it.
+    """
+
+    cluster: ClusterInfo
+    is_new: bool
+    transport: PeerTransport
+    startup: Startup
+    start_id: int
+    clock: ClusterClock
+
+
+@asynccontextmanager
+async def join_cluster(
+    config: ServerConfig,
+    storage: Storage,
+    port: ClientPort,
+    tls: NodeTls,
+    supervisor: Supervisor,
+    *,
+    rng: Random,
+    message_filter: MessageFilter | None,
+) -> AsyncIterator[Membership]:
+    """Join or found a cluster unless the log names one, for as long as that takes. `port` shows what is awaited.
+
+    Raises:
+        ClusterMismatch: If the node's settings or data do not match the cluster.
+        ConfigError: If the peer port cannot be bound.
+    """
+    log, store = storage.log, storage.store
+    local_client_port = await run_in_own_thread(config.find_local_client_port)  # which resolves names
+    startup = Startup(config, log, store, tls, on_step=port.show_start_step)
+    is_new = log.cluster_info is None
+    async with AsyncExitStack() as resources:
+        if log.cluster_info is None:
+            await startup.join_if_needed()
+        else:
+            await resources.enter_async_context(_checking_cluster(startup, log.cluster_info, supervisor))
+        cluster = log.cluster_info
+        if config.needs_data and cluster is None and not store.applied_end:  # only the files of an unfinished join
+            raise refusal_to_start_empty(config)
+
+        bootstrap = _create_bootstrap(config, storage)
+        start_id, clock = secrets.randbits(64), _create_clock(config)
+        addresses = {node_id: str(address) for node_id, address in config.peer_addresses.items()}
+        transport = PeerTransport(
+            handle_hello=bootstrap.handle_hello,
+            # The handshake introduces this node to a peer by the identity that is stored in its log.
+            handshaker=LogHandshaker(
+                log, store, start_id=start_id, address=str(config.advertise_peer), release=RELEASE, clock=clock
+            ),
+            listen_addresses=list(map(str, config.peer_listeners)),
+            connector=Connector(tls.peer),
+            certificate_checker=PeerCertificateChecker(
+                bootstrap.peers,
+                addresses,
+                has_name_allowlist=_has_name_allowlist(config),
+                is_unprivileged_user=partial(_is_unprivileged_user, config, store),
+            ),
+            address_overrides=addresses,
+            rng=rng,
+            message_filter=message_filter,
+            spawn=supervisor.spawn,
+            local_client_port=local_client_port,
+            scheduler=port.frontend.scheduler,
+        )
+        resources.push_async_callback(lambda: transport.close(supervisor.grace_s(_PEER_GRACE_S)))
+        with reporting_bind_errors(config.listen_peer_flag):
+            await transport.listen()
+        cluster = cluster or await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
+        yield Membership(cluster, is_new, transport, startup, start_id, clock)
+
+
+@asynccontextmanager
+async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: Supervisor) -> AsyncIterator[None]:
+    """Compare the flags with the cluster, and leave that to the background if some node is slow to answer.
+
+    A sole member waits, because it may be an old copy that would found a second cluster.
+    """
+    check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
+    try:
+        await asyncio.wait([check], timeout=STRAGGLER_WAIT_S if len(cluster.configuration.members) > 1 else None)
+        if check.done():
+            check.result()
+        else:
+            supervisor.supervise(check)
+        yield
+    finally:
+        await cancel_and_wait(check)
+
+
+def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstrap:
+    """Create what founds a cluster. A member needs it too, to answer the founders that have yet to finish."""
+    cluster, listed = storage.log.cluster_info, {node_id: str(address) for node_id, address in config.peers.items()}
+    return ClusterBootstrap(
+        node_id=config.node_id,
+        storage_id=storage.log.identity.storage_id,
+        peers=listed if cluster is None else cluster.peers,
+        cluster_token=config.cluster_token,
+        restored_from=describe_restored_backup(storage.connection),
+        identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
+        auto_join=config.auto_join,
+        peers_flag="--initial-cluster" if config.name else "--peers",  # only `kvstore-etcd` names its node
+    )
+
+
+def _create_clock(config: ServerConfig) -> ClusterClock:
+    is_local = all(address.is_unix for address in config.client_listeners)
+    return ClusterClock(wall=time.time, monotonic=monotonic_clock, boot_id=boot_id(), has_remote_clients=not is_local)
+
+
+def _has_name_allowlist(config: ServerConfig) -> bool:
+    """Return whether a peer's certificate must have one of the configured common names or host names."""
+    return bool(config.peer_tls and (config.peer_tls.allowed_cns or config.peer_tls.allowed_hostnames))
+
+
+def _is_unprivileged_user(config: ServerConfig, store: Store, common_name: str) -> bool:
+    """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
+    tls, user = config.client_tls, store.auth.users.get(common_name)
+    return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)

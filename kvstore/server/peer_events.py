@@ -1,0 +1,127 @@
+"""What a running node does with the requests and messages of its peers, and with what their handshakes reveal."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.errors import LogRollbackDetected
+from kvstore.api import ApiError
+from kvstore.api.auth.audit import AuditLog
+from kvstore.net.http2 import CallRejected
+from kvstore.net.tls import Certificate
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import AcceptorId
+from kvstore.peers.bootstrap.divergence import Divergence
+from kvstore.peers.bootstrap.join import make_join_reply, parse_join_request
+from kvstore.peers.transport.codec import PeerMessage
+from kvstore.peers.transport.handshake import Channel
+from kvstore.peers.transport.host_monitor import HostMonitor
+from kvstore.peers.transport.transport import PeerHandler, PeerTransport
+from kvstore.recovery.replica import mark_diverged, mark_log_rolled_back
+from kvstore.server.config import ServerConfig
+from kvstore.server.node import Node
+from kvstore.server.serving import Serving
+from kvstore.server.startup import ClusterMismatch
+from kvstore.server.supervisor import Supervisor
+
+
+class PeerEvents(PeerHandler):
+    """Implements `PeerHandler`, which documents the methods."""
+
+    def __init__(
+        self,
+        node: Node,
+        log: SqliteAcceptorLog,
+        divergence: Divergence,
+        serving: Serving,
+        *,
+        audit: AuditLog,
+        supervisor: Supervisor,
+    ) -> None:
+        self._node = node
+        self._log = log
+        self._data_dir = log.directory.path
+        self._divergence = divergence
+        self._serving = serving
+        self._audit = audit
+        self._supervisor = supervisor
+
+    async def handle_join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
+        cluster = self._log.cluster_info
+        assert cluster is not None, "a node that runs has a cluster"
+        parsed = parse_join_request(request, cluster)
+        if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
+            return parsed
+        try:
+            outcome = await self._node.change_members(parsed)
+        except ApiError as error:
+            raise CallRejected(error.code, error.message) from error
+        if outcome.refusal is None:
+            common_name = certificate.common_name if certificate else ""
+            self._audit.record(
+                "admin",
+                method="Join",
+                outcome="ok",
+                node=str(parsed.node_id),
+                address=parsed.address,
+                certificate=common_name,
+            )
+        return make_join_reply(cluster, outcome)
+
+    def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
+        return self._node.snapshots.stream(request)
+
+    def on_configuration(self, configuration: ClusterConfiguration) -> None:
+        self._node.learn_configuration(configuration)
+
+    def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
+        self._node.receive(sender, messages)
+
+    def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
+        self._node.heard_from(sender, channel)
+
+    def on_link_up(self, peer: AcceptorId) -> None:
+        self._node.link_up(peer)
+        self._divergence.on_link_up(peer)
+        self._serving.update()
+
+    def on_link_lost(self, peer: AcceptorId) -> None:
+        self._node.link_lost(peer)
+        self._divergence.on_link_lost(peer)
+        self._serving.update()
+
+    def on_diverged(self, peer: AcceptorId, slot: int) -> None:
+        self._divergence.on_diverged(peer, slot)
+        self._serving.update()
+        if peer == self._node.replica.status().leader:
+            self._serving.frontend.end_calls()  # waiting reads may have a read index from the other timeline
+        if self._divergence.is_outvoted(self._node.configuration()) and not self._supervisor.failure.done():
+            self._supervisor.fail(mark_diverged(self._data_dir, self._divergence.describe()))
+
+    def on_stale_incarnation(self, reason: str) -> None:
+        # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.
+        # Do not restart now: two processes with the same node id would keep evicting each other.
+        mark_log_rolled_back(self._data_dir, reason)
+
+    def on_log_rollback(self, reason: str) -> None:
+        self._supervisor.fail(LogRollbackDetected(reason))  # the process restarts, with an empty log
+        mark_log_rolled_back(self._data_dir, reason)
+
+    def on_wrong_cluster(self, reason: str) -> None:
+        self._supervisor.fail(ClusterMismatch(reason))
+
+
+async def monitor_leader_host(config: ServerConfig, node: Node, transport: PeerTransport) -> None:
+    """Tell the node when the leader's host stops answering, until cancelled."""
+    monitor = HostMonitor(
+        heartbeat_s=config.heartbeat_ms / 1000,
+        election_timeout_s=config.election_timeout_ms / 1000,
+        traffic=transport.traffic,
+        send_probe=transport.send_probe,
+        on_vanished=node.host_vanished,
+    )
+    while True:
+        await asyncio.sleep(monitor.interval_s)
+        monitor.poll(node.replica.leader)

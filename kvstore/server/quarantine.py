@@ -1,0 +1,40 @@
+"""Takes a node whose state is corrupt out of service, and has it restart, which rebuilds the state."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
+
+from kvstore.recovery.replica import mark_state_corrupt
+from kvstore.server.config import ServerConfig
+from kvstore.server.node import Node
+from kvstore.server.serving import Serving
+from kvstore.server.supervisor import Supervisor
+
+logger = logging.getLogger(__name__)
+
+_QUARANTINE_TIMEOUT_S: Final = 5.0
+_REBUILD_BACKOFF_S: Final = 60.0
+
+
+async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:
+    """Wait until a request, a task or the node itself finds corruption, and then end the node with it.
+
+    The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
+    """
+    corruption = await asyncio.shield(supervisor.corruption)
+    node.quarantine(corruption)
+    logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
+    mark_state_corrupt(config.data_dir)
+    was_corrupt_before = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms.all()
+    serving.update()
+    with suppress(TimeoutError):  # there may be no quorum
+        async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
+            await node.wait_corrupt_alarm()
+            await node.wait_for_handover()
+    if was_corrupt_before:
+        logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
+        await asyncio.sleep(_REBUILD_BACKOFF_S)
+    supervisor.fail(corruption)

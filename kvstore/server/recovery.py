@@ -1,0 +1,81 @@
+"""Builds a starting node's replica from its storage and its settings."""
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from random import Random
+
+from kvstore.paxos.types import PaxosConfig
+from kvstore.recovery.replica import SnapshotNeeded, recover_replica
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.replica import Replica
+from kvstore.server.config import ServerConfig
+from kvstore.server.membership import Membership
+from kvstore.server.storage import Storage
+from kvstore.server.supervisor import Supervisor
+from kvstore.state.restore import bump_revision_after_restore
+from kvstore.state.store import Phase
+from kvstore.system.platform import monotonic_clock
+
+logger = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def recover(
+    config: ServerConfig, storage: Storage, membership: Membership, supervisor: Supervisor, rng: Random
+) -> AsyncIterator[Replica]:
+    """Recover the replica, and commit its state at the end. A node that is new or has lost its state fetches it first.
+
+    Raises:
+        ClusterMismatch: If the node learns that it has been removed while it waits for a snapshot.
+    """
+    log, store = storage.log, storage.store
+    # A cluster restored from a backup raises its revision, so as not to reuse any that clients have already seen.
+    bump_revision_after_restore(storage.connection, store, bootstrap_time_ms=membership.cluster.created_at_ms)
+    timing = PaxosConfig(
+        acceptor_id=log.acceptor_id,
+        heartbeat_s=config.heartbeat_ms / 1000,
+        election_timeout_s=config.election_timeout_ms / 1000,
+    )
+    settings = ReplicaConfig(
+        acceptor_id=log.acceptor_id,
+        incarnation=log.identity.incarnation,
+        start_id=membership.start_id,
+        finalizes_upgrades=config.finalizes_upgrades,
+        leader_priority=config.leader_priority,
+        request_to_leader_retry_s=3 * timing.heartbeat_s,
+        forwarded_write_timeout_s=timing.election_timeout_s,
+        log_slots_max=config.log_retention_slots,
+        log_bytes_max=config.log_retention_mib << 20,
+        history=config.auto_compaction,
+        quota_bytes=config.quota_bytes,
+        index_quota_bytes=config.index_quota_bytes,
+        raises_quota_alarm=config.embedded_socket is None,  # an embedded store has no operator to disarm it
+    )
+    build = partial(
+        recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=rng, clock=membership.clock
+    )
+    try:
+        replica = build(now=monotonic_clock())
+    except SnapshotNeeded as needed:
+        logger.info("waiting for a snapshot from a peer", extra={"reason": needed})
+        await membership.startup.fetch_state(
+            membership.transport, storage.snapshot_files, min_applied_end=needed.min_applied_end
+        )
+        storage.is_verified = True  # the sender verified the snapshot, and its checksums matched
+        replica = build(now=monotonic_clock())
+    _, log_end = log.slot_range
+    logger.info(
+        "recovered",
+        extra={
+            "incarnation": log.identity.incarnation,
+            "promised": str(replica.promised),
+            "last_index": log_end,
+            "applied_index": store.applied_end,
+        },
+    )
+    yield replica
+    # A stop does not wait for a long slot. The next start applies it again, and the uncommitted ones before it.
+    if supervisor.is_state_trusted and store.phase is not Phase.IN_SLOT:
+        replica.commit_state()

@@ -1,0 +1,174 @@
+"""Puts a recovered replica to work: builds its `Node`, connects that to peers and clients, and runs its loop."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvstore.api import Method, all_methods
+from kvstore.api.auth.audit import AuditLog
+from kvstore.api.backend import NodeLimits
+from kvstore.callers.write_window import WriteWindow
+from kvstore.peers.bootstrap.divergence import Divergence
+from kvstore.peers.snapshot.install import SnapshotFetcher
+from kvstore.peers.transport.transport import PeerTransport
+from kvstore.replica.leadership.member_state import Impairment
+from kvstore.replica.membership.changes import RaiseVersion
+from kvstore.replica.replica import Replica
+from kvstore.server.advertise import notify_systemd_if_led
+from kvstore.server.client_port import ClientPort
+from kvstore.server.config import ServerConfig
+from kvstore.server.membership import Membership
+from kvstore.server.metrics import NodeMetrics
+from kvstore.server.node import Node
+from kvstore.server.peer_events import PeerEvents, monitor_leader_host
+from kvstore.server.quarantine import restart_when_quarantined
+from kvstore.server.serving import Serving, StartStep
+from kvstore.server.startup import membership_error
+from kvstore.server.storage import Storage
+from kvstore.server.supervisor import Supervisor
+from kvstore.state.errors import StateCorrupt
+from kvstore.system.platform import monotonic_clock
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
+
+_CLIENT_GRACE_S: Final = 1.5
+_COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
+_EXPIRY_TIMEOUT_S: Final = 3.0  # further leases expire while the node serves, so that live holders can renew theirs
+_START_POLL_S: Final = 0.005
+
+
+class RunningNode(NamedTuple):
+    """A node that takes part in consensus.
+
+    Attributes:
+        methods: The API on this node, by gRPC path.
+        serving: Refuses clients until its start step is cleared.
+        divergence: Which peers share the node's timeline.
+    """
+
+    node: Node
+    methods: Mapping[str, Method]
+    serving: Serving
+    divergence: Divergence
+
+
+@asynccontextmanager
+async def run_node(
+    config: ServerConfig,
+    replica: Replica,
+    storage: Storage,
+    membership: Membership,
+    port: ClientPort,
+    *,
+    audit: AuditLog,
+    supervisor: Supervisor,
+) -> AsyncIterator[RunningNode]:
+    """Verify the state if need be, start the node loop and connect to the peers. At the end, drain the clients."""
+    log, transport, frontend = storage.log, membership.transport, port.frontend
+    report_room = partial(replica.health.set_impairment, Impairment.NO_ROOM_FOR_SNAPSHOT)
+    fetcher = SnapshotFetcher(replica.store, storage.snapshot_files, fetch=transport.fetch_snapshot, report=report_room)
+    node = Node(
+        replica,
+        log,
+        transport,
+        release_disk_reserve=storage.disk_space.release_reserve,
+        room_bytes=storage.disk_space.spare_bytes,
+        on_snapshot_offer=fetcher.offer,
+        on_quarantined=supervisor.report_corruption,
+        election_timeout_s=config.election_timeout_ms / 1000,
+        limits=NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes),
+    )
+    node.add_apply_listener(transport.on_applied)  # before the watches, which are notified in order
+    methods = all_methods(
+        node,
+        peer_scheme=config.peer_scheme,
+        watch_progress_interval_s=config.watch_progress_interval_s,
+        token_ttl_s=config.auth_token_ttl_s,
+        audit=audit,
+        metrics=port.request_metrics,
+    )
+    divergence = Divergence(log.acceptor_id)
+    serving = Serving(frontend, node, divergence)
+    node.add_leader_listener(serving.update)
+    node.add_leader_listener(partial(notify_systemd_if_led, node))
+    node.health_listeners.add(serving.update)
+    node.membership_listeners.add(partial(_on_membership_change, node, serving, supervisor.fail))
+    _inform_write_window(frontend.scheduler.writes, node)
+    port.show_node_metrics(NodeMetrics(node, log, transport, is_verified=lambda: storage.is_verified))
+
+    tasks = {
+        "snapshot fetcher": fetcher.run(replica, node.post),
+        "quarantine": restart_when_quarantined(node, serving, config, supervisor),
+    }
+    async with supervisor.running(tasks):
+        # Only a verified node meets its peers. Otherwise it could become leader while it serves no clients, and expire
+        # the leases that they could not renew.
+        if not storage.is_verified:
+            serving.set_start_step(StartStep("this node is starting and verifying its data"))
+            try:
+                await storage.verify()
+            except StateCorrupt as error:
+                node.quarantine(error)
+        node_loop = supervisor.spawn(node.run(), name="node", is_critical=True)
+        try:
+            events = PeerEvents(node, log, divergence, serving, audit=audit, supervisor=supervisor)
+            transport.connect(events, membership.cluster.cluster_id, node.configuration())
+            async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
+                yield RunningNode(node, methods, serving, divergence)
+            await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))  # the last requests still need the loop
+        finally:
+            node.stop()
+            await asyncio.wait([node_loop])
+            node.wait_for_disk_threads()
+
+
+def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseException], None]) -> None:
+    if (error := membership_error(node.configuration(), node.replica.status().acceptor_id)) is not None:
+        fail(error)
+    else:
+        serving.update()
+
+
+def _inform_write_window(window: WriteWindow, node: Node) -> None:
+    """Tell the write window what writes cost, and when their latency may have changed."""
+    apply_timer = node.store.timers.apply
+    charged_s = apply_timer.sum_s
+
+    def on_applied() -> None:
+        nonlocal charged_s
+        window.charge(apply_timer.sum_s - charged_s)
+        charged_s = apply_timer.sum_s
+
+    node.add_apply_listener(on_applied)
+    node.add_leader_listener(window.forget_latency)
+    node.membership_listeners.add(window.forget_latency)
+
+
+async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport: PeerTransport) -> None:
+    """Wait for what must precede the first client call. A leader is not among that: calls can wait for one."""
+    node, serving = running.node, running.serving
+
+    # The data directory may be an old copy. Wait until a quorum shares its timeline, or no further peer can be asked.
+    serving.set_start_step(StartStep("this node is starting and comparing its history with its peers"))
+    await _wait_until(
+        lambda: running.divergence.is_confirmed(node.configuration()) or transport.has_dialed_all_peers,
+        timeout_s=_COMPARISON_TIMEOUT_S,
+    )
+
+    # No client may see the leases that ran out while a sole voter was down.
+    serving.set_start_step(StartStep("this node is starting and ending the leases that ran out while it was down"))
+    await _wait_until(lambda: not node.replica.is_behind_downtime, timeout_s=_EXPIRY_TIMEOUT_S)
+
+    # An upgraded application expects to use the features of the new cluster version at once.
+    is_alone = len(node.configuration().members) == 1
+    if config.finalizes_upgrades and is_alone and node.cluster_version() < LATEST_CLUSTER_VERSION:
+        serving.set_start_step(StartStep("this node is starting and raising the cluster version"))
+        await node.change_members(RaiseVersion(LATEST_CLUSTER_VERSION))
+
+
+async def _wait_until(condition: Callable[[], bool], *, timeout_s: float) -> None:
+    """Return once `condition` holds, or after `timeout_s` even if it does not."""
+    deadline = monotonic_clock() + timeout_s
+    while not condition() and monotonic_clock() < deadline:  # noqa: ASYNC110 - no event marks these conditions
+        await asyncio.sleep(_START_POLL_S)

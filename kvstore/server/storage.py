@@ -1,0 +1,114 @@
+"""A node's two databases: how they are opened, verified and closed.
+
+`kvstore.recovery` has the rules, which the simulator shares. This module applies them to the node's settings.
+"""
+
+import logging
+import sqlite3
+import time
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass
+
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
+from kvstore.acceptor_log.opening import reassign_unused_log
+from kvstore.acceptor_log.space import DiskSpace
+from kvstore.peers.snapshot.files import DiskSnapshotFiles
+from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
+from kvstore.recovery.replica import check_not_diverged, open_log, open_store, reset_log_if_removed
+from kvstore.server.config import ServerConfig
+from kvstore.server.disk_space import wait_for_space
+from kvstore.server.startup import refusal_to_start_empty
+from kvstore.server.supervisor import Supervisor
+from kvstore.server.tls import NodeTls
+from kvstore.state.store import Store
+from kvstore.system.timing import StageTimers
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Storage:
+    """A locked data directory with its open databases.
+
+    Attributes:
+        log: The acceptor log, which has been verified.
+        store: The state.
+        connection: The one that `store` was opened with. A snapshot replaces it.
+        is_verified: Whether the state was closed cleanly, or has been checked for corruption since.
+    """
+
+    log: SqliteAcceptorLog
+    store: Store
+    connection: sqlite3.Connection
+    snapshot_files: DiskSnapshotFiles
+    disk_space: DiskSpace
+    is_verified: bool
+
+    async def verify(self) -> None:
+        """Check the tables that were not read when the store was opened, or raise `StateCorrupt`.
+
+        A corrupt page can hide rows without any read failing, so the tables must be checked before use.
+        """
+        logger.info("verifying state.db, which was not closed cleanly or has been modified since")
+        # Opening the store checked the history's keys and headers. Its values are checked when they are read.
+        await verify_state(self.log.directory.state, with_history=False)
+        self.is_verified = True
+        logger.info("verified state.db")
+
+
+@asynccontextmanager
+async def open_storage(
+    config: ServerConfig, disk_space: DiskSpace, tls: NodeTls, supervisor: Supervisor
+) -> AsyncIterator[Storage]:
+    """Open the data directory, creating it if need be. While the disk is full, wait and answer the probes with `tls`.
+
+    Raises:
+        ClusterMismatch: If the directory is empty, but should not be.
+        HistoryDiverged: If an earlier run found that the node's timeline is not the cluster's.
+        StorageError: If the directory or the acceptor log cannot be opened.
+        StateUnusable: If the state database cannot be opened.
+    """
+    if config.needs_data and not any((config.data_dir / name).exists() for name in DATA_FILES):
+        raise refusal_to_start_empty(config)
+    await wait_for_space(disk_space, config, tls)
+    log = _open_log(config)
+    with ExitStack() as on_failure:
+        on_failure.callback(log.abandon)  # the disk may be full
+        is_verified = consume_shutdown_marker(log.directory.state)
+        timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
+        connection, store = open_store(log, timers, after_crash=not is_verified)
+        on_failure.pop_all()
+    files = DiskSnapshotFiles(log.directory.state, lambda: disk_space.available_bytes)
+    storage = Storage(log, store, connection, files, disk_space, is_verified)
+    try:
+        with closing(store):
+            yield storage
+    finally:
+        _close_log(storage, supervisor)
+
+
+def _open_log(config: ServerConfig) -> SqliteAcceptorLog:
+    check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
+    if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.
+        reset_log_if_removed(config.data_dir, node_id=config.node_id)
+    if config.may_bootstrap:
+        reassign_unused_log(config.data_dir, node_id=config.node_id)
+    # A node that may not form a new cluster joins an existing one, so it has peers even if none are listed.
+    has_peers = len(config.peers) > 1 or not config.may_bootstrap
+    return open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers)
+
+
+def _close_log(storage: Storage, supervisor: Supervisor) -> None:
+    """Close the log, which unlocks the directory. The state must be closed already."""
+    log = storage.log
+    if supervisor.is_crashing:
+        log.abandon()
+        return
+    if storage.is_verified and supervisor.is_state_trusted:
+        with suppress(OSError):  # without the marker, the next start verifies the state
+            mark_clean_shutdown(log.directory.state)
+    stats = log.stats()
+    log.close()
+    logger.info("stopped", extra={"commits": stats.commits, "log_records": stats.records})

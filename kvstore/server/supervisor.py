@@ -1,0 +1,93 @@
+"""Runs a node's tasks, and collects the reasons why the node cannot go on."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Coroutine, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, TypeAlias
+
+from kvstore.api import ApiError
+from kvstore.state.errors import StateCorrupt
+
+logger = logging.getLogger(__name__)
+
+Work: TypeAlias = Coroutine[Any, Any, None]
+
+
+class Supervisor:
+    """Lets no task fail unnoticed: `StateCorrupt` quarantines the node, and any other exception ends it.
+
+    Attributes:
+        failure: Completes with the first reason why the node must exit or restart.
+        corruption: Completes with the first finding that the state is corrupt.
+        is_crashing: Whether the node is being ended without sending or writing anything more.
+    """
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.failure: asyncio.Future[BaseException] = loop.create_future()
+        self.corruption: asyncio.Future[StateCorrupt] = loop.create_future()
+        self.is_crashing = False
+        self._critical_tasks: list[asyncio.Task[None]] = []
+
+    def fail(self, error: BaseException) -> None:
+        """Have the node exit or restart."""
+        if not self.failure.done():
+            self.failure.set_result(error)
+
+    def report_corruption(self, error: StateCorrupt) -> None:
+        """Have the node quarantined."""
+        if not self.corruption.done():
+            self.corruption.set_result(error)
+
+    def crash(self) -> None:
+        """Cancel the critical tasks, and have everything else released without a grace period."""
+        self.is_crashing = True
+        for task in self._critical_tasks:
+            task.cancel()
+
+    def grace_s(self, usual_s: float) -> float:
+        """Return how long connections may take to finish their work before they are closed."""
+        return 0.0 if self.is_crashing else usual_s
+
+    @property
+    def is_state_trusted(self) -> bool:
+        """Whether nothing has gone wrong, so that the state in memory may be committed when the node stops."""
+        return not (self.is_crashing or self.failure.done() or self.corruption.done())
+
+    def spawn(self, work: Work, *, name: str, is_critical: bool = False) -> asyncio.Task[None]:
+        """Start a task, which the caller must end. If it `is_critical`, even `StateCorrupt` ends the node at once."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self.supervise(task)
+        if is_critical:
+            self._critical_tasks.append(task)
+        return task
+
+    def supervise(self, task: asyncio.Task[None]) -> None:
+        """Act on the exception of a task that nobody awaits."""
+        task.add_done_callback(self._on_task_done)
+
+    @asynccontextmanager
+    async def running(self, work_by_name: Mapping[str, Work]) -> AsyncIterator[None]:
+        """Run tasks for the duration of the block, and then cancel them, the last one first."""
+        async with AsyncExitStack() as tasks:
+            for name, work in work_by_name.items():
+                tasks.push_async_callback(cancel_and_wait, self.spawn(work, name=name))
+            yield
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if task.cancelling() and isinstance(error, ApiError):
+            return  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
+        if isinstance(error, StateCorrupt) and task not in self._critical_tasks:
+            self.report_corruption(error)
+        else:
+            logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
+            self.fail(error)
+
+
+async def cancel_and_wait(task: asyncio.Task[None]) -> None:
+    """Cancel a task, and wait until it has ended in whatever way."""
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

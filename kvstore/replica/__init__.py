@@ -7,6 +7,6 @@ Its loop calls four parts, each of which imports only those below it:
     membership/   who is a member
     leadership/   who leads
 
-They share `config.py`, the `steps.py` that the loop yields, the `messages.py` between replicas, and
-`leader_requests.py`, which repeats a message until the leader answers.
+They share the settings (`config.py`), the steps that the loop yields (`steps.py`), the messages between replicas
+(`messages.py`) and their retries (`leader_requests.py`). `quarantine.py` takes over from a state that is corrupt.
 """

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvstore.replica.replica import Replica
+from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.replica.storage.maintenance import GarbageCollectionScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
@@ -30,7 +30,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "checks the history's budget only on a timer",
-        Edit(Replica._apply, "self._maintenance.has_history_grown", "False"),
+        Edit(Maintainer.on_applied, "self._scheduler.has_history_grown", "False"),
         test=f"{_REPLICA}::test_rewriting_ten_quotas_keeps_half_of_the_room_as_history",
     ),
     Mutant(

@@ -21,6 +21,7 @@ from kvstore.recovery.replica import recover_replica
 from kvstore.replica.membership.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.replica.membership.reconfiguration import Coordinator, Membership, _check_health
 from kvstore.replica.replica import Replica
+from kvstore.replica.storage.maintainer import Maintainer
 from tests.mutants.mutant import Edit, Mutant
 
 _CHANGES: Final = "tests/replica/membership/test_changes.py"
@@ -77,7 +78,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a configuration as durable without a checkpoint",
-        Edit(Replica._maintain, "self.store.durable_end >=", "self.store.applied_end >="),
+        Edit(Maintainer._persist_configuration, "self._store.durable_end >=", "self._store.applied_end >="),
     ),
     Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
     Mutant(

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.api.client_requests import ClientRequests
 from kvstore.peers.transport.link_state import LinkState
+from kvstore.replica.replica import Replica
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads
@@ -33,12 +34,12 @@ MUTANTS: Final = (
     # Applying
     Mutant(
         "applies decided slots in reverse order",
-        Edit(Applier.enqueue, "for slot_value in decided:", "for slot_value in reversed(decided):"),
+        Edit(Applier._enqueue, "for slot_value in decided:", "for slot_value in reversed(decided):"),
         Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
     ),
     Mutant(
         "does not count a no-op as applied",
-        Edit(Applier.enqueue, "queued = _QueuedSlot(slot_value.slot)", "continue"),
+        Edit(Applier._enqueue, "queued = _QueuedSlot(slot_value.slot)", "continue"),
         Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
         test="tests/replica/test_lifecycle.py::test_noop_advances_applied_end_but_not_revision",
     ),
@@ -199,6 +200,26 @@ MUTANTS: Final = (
         "drops pending proposals on losing leadership",
         Edit(Proposals.requeue_writes_in_flight, "self._writes.resend(self.in_flight.values())", "pass"),
         test="tests/replica/requests/test_write_failover.py::test_proposal_that_lost_its_slot_is_resent",
+    ),
+    Mutant(
+        "leaves a read with the former leader",
+        Edit(Router.redirect, "self._reads.retry()", "pass"),
+        test="tests/replica/test_iteration.py::test_unanswered_requests_go_to_a_new_leader_at_once",
+    ),
+    Mutant(
+        "leaves a renewal with the former leader",
+        Edit(Router.redirect, "self._renewals.sent.retry_all()", "pass"),
+        test="tests/replica/test_iteration.py::test_unanswered_requests_go_to_a_new_leader_at_once",
+    ),
+    Mutant(
+        "serves requests from a corrupt state",
+        Edit(Replica.quarantine, "self._dispatcher = self._applier", "self._applier"),
+        test="tests/replica/test_quarantine.py::test_state_is_neither_used_nor_served",
+    ),
+    Mutant(
+        "maintains a corrupt state",
+        Edit(Replica.quarantine, "self._maintainer = Quarantine", "_ = Quarantine"),
+        test="tests/replica/test_quarantine.py::test_state_is_neither_used_nor_served",
     ),
     Mutant(
         "drops the entry that overflows a batch",

@@ -10,10 +10,11 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
+from kvstore.replica.messages import Forward, ReadIndex, RenewLeases
 from kvstore.replica.steps import AppendLog, Respond, Send, SyncLog
 from tests.replica.cluster import Cluster, put
 
-STEP_ORDER = "((Send )?(AppendLog )?(ReadLog )*(SyncLog )?(Respond )?(ReportLeadership )?(CheckpointState )?)+"
+STEP_ORDER = "((Send )?(AppendLog )?(ReadLog )*(SyncLog )?(ReportLeadership )?(Respond )?(CheckpointState )?)+"
 
 
 def test_single_node_responds_as_soon_as_its_log_is_synced() -> None:
@@ -110,6 +111,23 @@ def test_leadership_step_is_reported_on_every_node(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     assert leader.leadership_changes[-1].role is Role.LEADER
     assert all(member.leadership_changes[-1].leader == leader.node_id for member in cluster.up)
+
+
+def test_unanswered_requests_go_to_a_new_leader_at_once(cluster: Cluster) -> None:
+    leader, follower, successor = cluster.elect_and_put_via_each_member()
+    cluster.hold_if = lambda packet: (
+        packet.to == leader.node_id and isinstance(packet.message, Forward | ReadIndex | RenewLeases)
+    )
+    replica = follower.replica
+    write, read, renewal = replica.writes.add(put("k")), replica.read(), replica.keep_alive([1])
+    cluster.run_until_idle()
+    assert len(cluster.held) == 3
+    leader.replica.transfer_leadership(cluster.now, to=successor.node_id)
+    cluster.run_loop_iteration(leader.node_id)
+    cluster.run_until_idle()
+    assert write in follower.results
+    assert read in follower.allowed_reads
+    assert renewal in follower.lease_ttls
 
 
 def test_idle_replica_does_not_spin(cluster: Cluster) -> None:

@@ -17,14 +17,15 @@ from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_id_of
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.leadership.member_state import publish
 from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.replica.storage.corruption import CorruptionCheck
+from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.state.apply import decode_batch
 from kvstore.state.members import MemberSet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 from kvstore.state.store import Phase, StoreApplier
+from kvstore.system.timing import StageTimers
 
 _SLOT_OVERHEAD_BYTES: Final = 1024
 """Approximate memory of a queued slot apart from its commands."""
@@ -46,7 +47,11 @@ def member_set(configuration: Configuration) -> MemberSet:
 
 
 class Applier:
-    """Feeds decided slots to the store, hands the results to waiting writes and notifies the corruption check."""
+    """Feeds decided slots to the store, hands the results to waiting writes and notifies the corruption check.
+
+    Attributes:
+        has_backlog: Whether `apply` has left decided slots waiting.
+    """
 
     def __init__(
         self,
@@ -58,6 +63,8 @@ class Applier:
         *,
         config: ReplicaConfig,
         membership: Membership,
+        maintainer: Maintainer,
+        timers: StageTimers,
         configurations: tuple[EffectiveConfiguration, ...],
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
     ) -> None:
@@ -69,8 +76,11 @@ class Applier:
         self._corruption_check = corruption_check
         self._config = config
         self._membership = membership
+        self._maintainer = maintainer
+        self._timers = timers
         self._backlog: deque[_QueuedSlot] = deque()  # the decided slots that wait to be applied
         self._backlog_bytes = 0
+        self.has_backlog = False
         self._suspended: Resumable[None] | None = None
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
@@ -82,21 +92,7 @@ class Applier:
         self._schedule = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
         )
-        self.unpersisted_configuration_slot: float = self._schedule.newest.from_slot
-        """The slot at which the newest configuration takes effect, or inf once all earlier slots are synced to disk."""
-
-    def on_configuration_persisted(self) -> None:
-        """Report that the store is on disk up to the slot at which the newest configuration takes effect.
-
-        The leader holds back the next membership change until a quorum has reported this.
-        """
-        publish(self._paxos, durable_epoch=self._schedule.newest.configuration.epoch)
-        self.unpersisted_configuration_slot = inf
-
-    @property
-    def has_backlog(self) -> bool:
-        """Whether decided slots are waiting to be applied."""
-        return bool(self._backlog)
+        self._maintainer.on_configuration_stored(self._schedule.newest)
 
     @property
     def is_full(self) -> bool:
@@ -107,8 +103,26 @@ class Applier:
         """Return whether a slot that `apply` left in the backlog revokes or expires this lease."""
         return lease_id in self._ending_leases
 
-    def enqueue(self, decided: Sequence[DecidedValue]) -> None:
-        """Add newly decided slots to the backlog."""
+    def next_deadline(self) -> float:
+        """Return -inf if `apply` has work left that it can do, and otherwise inf."""
+        return -inf if self._backlog and self._store.phase is not Phase.CHECKPOINTING else inf
+
+    def apply(self, decided: Sequence[DecidedValue], now: float) -> None:
+        """Apply as much of the backlog and of the newly `decided` slots as fits into one iteration.
+
+        Raises:
+            StateCorrupt: If the database is corrupt or differs from that of a majority.
+        """
+        self._enqueue(decided)
+        timers = self._timers
+        started_at = timers.clock()
+        size_bytes = self._apply_backlog()
+        timers.apply.observe(timers.clock() - started_at)
+        self.has_backlog = bool(self._backlog)
+        self._maintainer.on_applied(now, size_bytes=size_bytes)
+        self._proposals.stopwatch.on_decided(decided, now)
+
+    def _enqueue(self, decided: Sequence[DecidedValue]) -> None:
         for slot_value in decided:
             match slot_value.value:
                 case Payload(data):
@@ -126,14 +140,11 @@ class Applier:
             self._backlog.append(queued)
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
 
-    def apply(self) -> int:
+    def _apply_backlog(self) -> int:
         """Work on the backlog until it is empty or this iteration's budget is spent. A checkpoint allows none.
 
         Returns:
             The size in bytes of the batches that were completed.
-
-        Raises:
-            StateCorrupt: If the database is corrupt or differs from that of a majority.
         """
         if self._store.phase is Phase.CHECKPOINTING:
             self._scan_new_backlog_slots()
@@ -167,7 +178,7 @@ class Applier:
         # `decide` returns False for an outdated configuration from a deposed leader, which is applied as a no-op.
         if configuration is not None and self._schedule.decide(slot, configuration):
             self._schedule.drop_superseded(Slot(slot + 1))
-            self.unpersisted_configuration_slot = self._schedule.newest.from_slot
+            self._maintainer.on_configuration_stored(self._schedule.newest)
             stored = self._encode_configurations(self._schedule.entries())
             self._store.set_configurations(stored)
             _from_slot, encoded = stored[-1]

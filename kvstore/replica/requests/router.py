@@ -20,18 +20,21 @@ from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.requests.write_queue import ReceivedForward
 from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.steps import ClientResponse, ReadAllowed
 from kvstore.replica.storage.log_queue import LogQueue
+from kvstore.state.reader import StoreReader
 
 _SLOW_LINK_TIMEOUTS: Final = 30  # how many times longer a forward may take on a link that is busy
 
 
 class Router:
-    """Dispatches queued writes, reads and lease renewals. `send` queues a message for a peer."""
+    """Dispatches writes, reads and lease renewals, and collects the responses. `send` queues a message for a peer."""
 
     def __init__(
         self,
         config: ReplicaConfig,
         paxos: Paxos,
+        store: StoreReader,
         *,
         writes: WritePipeline,
         proposals: Proposals,
@@ -43,6 +46,7 @@ class Router:
     ) -> None:
         self._config = config
         self._paxos = paxos
+        self._store = store
         self._writes = writes
         self._proposals = proposals
         self._applier = applier
@@ -98,9 +102,17 @@ class Router:
         """Stop sending to the leader for `request_to_leader_retry_s` after it rejected a request."""
         self._backoff_until = now + self._config.request_to_leader_retry_s
 
-    def on_leadership_changed(self, now: float) -> None:
-        """End the backoff, so that the next `dispatch` sends to the new leader."""
-        self._backoff_until = now
+    def redirect(self, now: float) -> None:
+        """Have the next `dispatch` send every unanswered request again, because the leader has changed."""
+        self.redirect_writes()
+        self._reads.retry()
+        self._renewals.sent.retry_all()
+        self._leases.on_leadership_changed(now)
+
+    def redirect_writes(self) -> None:
+        """Like `redirect`, but without using the store. A write that is applied before it is sent is skipped."""
+        self._backoff_until = -inf
+        self._proposals.requeue_writes_in_flight()
 
     def link_up(self, acceptor_id: AcceptorId) -> None:
         """Mark a peer as reachable."""
@@ -126,20 +138,27 @@ class Router:
             self._dispatch_renewals(now)
         if self._reads.needs_attempt:
             self._dispatch_reads(now)
-        # A leader change requeues all writes in flight later in this loop iteration. Any sent now would go out twice.
-        if self._paxos.leadership_changed:
-            return
         if self._paxos.is_leader:
             self._propose(now)
         elif self._writes.queue.request_count:
             self._forward(is_due=self._next_forward_at() <= now, now=now)
+
+    def take_responses(self) -> list[ClientResponse]:
+        """Return the results of the applied writes, and the reads and renewals that no longer wait for a slot."""
+        self._leases.send_replies()
+        responses = self._writes.responses
+        for request_id in self._reads.take_ready_to_serve(Slot(self._store.applied_end)):
+            responses.append(ReadAllowed(request_id))
+        taken = responses.copy()
+        responses.clear()
+        return taken
 
     def _end_backoff_if_due(self, now: float) -> None:
         if now >= self._backoff_until:
             self._backoff_until = -inf
 
     def _retry_reads_and_renewals(self, now: float) -> None:
-        timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
+        timeout_s = self._retry_timeout_s
         if self._reads.sent_at + timeout_s <= now:
             self._reads.retry()
         self._renewals.sent.retry_overdue(now, timeout_s)
@@ -161,11 +180,7 @@ class Router:
         return self._applier.has_backlog or self._log_queue.is_full
 
     def flush_writes(self, now: float) -> None:
-        """Propose or forward all queued writes at once.
-
-        The replica calls this instead of `dispatch` once its database is found corrupt: it can no longer serve reads or
-        leases, but other nodes can still apply its writes.
-        """
+        """Propose or forward all queued writes at once, without using the store. `Quarantine` needs this."""
         self._end_backoff_if_due(now)
         self._retry_forwards(now)
         if self._paxos.is_leader:

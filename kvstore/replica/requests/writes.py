@@ -21,7 +21,6 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession, Origin
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leader_requests import LeaderRequests
@@ -346,17 +345,10 @@ class Proposals:
         proposal.decided_in = decided_in
         return proposal
 
-    def discard_decided(self, decided: Iterable[DecidedValue]) -> None:
-        """Remove decided proposals that this node will not apply, because its database is corrupt."""
-        for item in decided:
-            if item.proposal_id is not None:
-                self.in_flight.pop(item.proposal_id, None)  # membership changes are never in `in_flight`
-
-    def discard_lost(self, lost: list[ProposalId]) -> None:
-        """Remove proposals that Paxos gave up on, and clear `lost`. The leader change requeued their writes."""
-        for proposal_id in lost:
-            self.in_flight.pop(proposal_id, None)
-        lost.clear()
+    def discard(self, proposal_ids: Iterable[ProposalId]) -> None:
+        """Remove proposals that this node will not apply. If they are lost, a leader change requeued their writes."""
+        for proposal_id in proposal_ids:
+            self.in_flight.pop(proposal_id, None)  # membership changes are never in `in_flight`
 
     def requeue_writes_in_flight(self) -> None:
         """Requeue all local entries in flight after a leader change.

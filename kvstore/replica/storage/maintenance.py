@@ -102,6 +102,7 @@ class MaintenanceScheduler:
     Attributes:
         due_at: When to call `prepare_truncation` and `run_due`.
         needs_checkpoint: Whether to call `begin_checkpoint`.
+        checkpointing_since: When the checkpoint in progress began, or inf if there is none.
         has_history_grown: Whether to call `take_due_commands` at once, because writes could outrun a timer.
     """
 
@@ -135,6 +136,7 @@ class MaintenanceScheduler:
         self._commit_at, self._uncommitted_bytes = inf, 0
         self.due_at = -inf
         self.needs_checkpoint = False
+        self.checkpointing_since = inf
         self._truncation_target = first_slot
         self._has_leader = self._is_leader = False
         self._leadership_changed_at = 0.0
@@ -203,15 +205,16 @@ class MaintenanceScheduler:
             self.needs_checkpoint = True
         self.due_at = min(self._collector.next_deadline, self._commit_at)
 
-    def begin_checkpoint(self) -> Callable[[], None]:
+    def begin_checkpoint(self, now: float) -> Callable[[], None]:
         """Commit, and return the job of `StoreMaintainer.begin_checkpoint`."""
-        self.needs_checkpoint = False
+        self.needs_checkpoint, self.checkpointing_since = False, now
         self._commit_at, self._uncommitted_bytes = inf, 0
         self._commit()
         return self._store.begin_checkpoint()
 
-    def end_checkpoint(self, now: float, *, duration_s: float) -> None:
+    def end_checkpoint(self, now: float) -> None:
         """Continue with the tasks that have waited for that job."""
-        self._collector.on_checkpointed(now, duration_s=duration_s)
+        self._collector.on_checkpointed(now, duration_s=now - self.checkpointing_since)
+        self.checkpointing_since = inf
         self._store.end_checkpoint()
         self.due_at = -inf

@@ -316,7 +316,7 @@ def test_node_removed_while_offline_exits_when_it_returns() -> None:
 def test_voter_stays_until_the_others_can_restart_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(2)
     cluster.put()
-    monkeypatch.setattr(cluster[1].replica._applier, "on_configuration_persisted", lambda: None)  # never reports it
+    monkeypatch.setattr(cluster[1].replica._maintainer, "_persist_configuration", lambda _: None)  # never reports it
     replies = cluster.change_membership(1, RemoveMember(2))
     cluster.run_for(3.0)
     assert not replies

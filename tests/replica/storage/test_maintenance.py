@@ -95,8 +95,8 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
         scheduler.run_due(now)
         now += 1.0
         if scheduler.needs_checkpoint:
-            scheduler.begin_checkpoint()()
-            scheduler.end_checkpoint(now, duration_s=0.0)
+            scheduler.begin_checkpoint(now)()
+            scheduler.end_checkpoint(now)
     assert store.durable_end == store.applied_end
     size_bytes, wal_bytes = ((tmp_path / name).stat().st_size for name in ("state.db", "state.db-wal"))
     assert size_bytes < 500_000

@@ -1,0 +1,86 @@
+"""What a replica's loop does once its state machine is found to be corrupt.
+
+Consensus does not depend on the state, so the node still votes, and leads until it has handed over. It must not answer
+from the state, write to it, or propose anything because of it, such as the expiry of a lease.
+"""
+
+from collections.abc import Iterator, Sequence
+from math import inf
+
+from kvproto.command_pb2 import Entry
+
+from kvstore.paxos.effects import DecidedValue, LeadershipChanged
+from kvstore.paxos.messages import SnapshotOffer
+from kvstore.paxos.types import AcceptorId, Payload
+from kvstore.replica.membership.reconfiguration import Membership
+from kvstore.replica.messages import StateDigest
+from kvstore.replica.requests.router import Router
+from kvstore.replica.requests.writes import Proposals
+from kvstore.replica.steps import ClientResponse, StateQuarantined, Step
+from kvstore.state.apply import decode_batch
+from kvstore.state.errors import StateCorrupt
+
+
+class Quarantine:
+    """Stands in for the three parts of the loop that use the store. `alarm` is the node's queued CORRUPT alarm."""
+
+    def __init__(
+        self, reason: StateCorrupt, alarm: Entry, *, router: Router, proposals: Proposals, membership: Membership
+    ) -> None:
+        self._reason = reason
+        self._alarm = alarm.alarm
+        self._router = router
+        self._proposals = proposals
+        self._membership = membership
+        self._is_alarm_decided = False
+        self._reports = [StateQuarantined(reason, alarm_decided=False)]
+
+    def next_deadline(self) -> float:
+        """Return when there is something to report or to forward again."""
+        return -inf if self._reports else self._router.next_forward_retry_at()
+
+    # For `Router`
+
+    def dispatch(self, now: float) -> None:
+        """Send only the writes, which other nodes can still apply."""
+        self._router.flush_writes(now)
+
+    def redirect(self, _now: float) -> None:
+        """Send only the writes to the next leader."""
+        self._router.redirect_writes()
+
+    def take_responses(self) -> list[ClientResponse]:
+        """Return none, not even of the slots that were applied just before the corruption was found."""
+        return []
+
+    # For `Applier`
+
+    has_backlog = is_full = False
+
+    def apply(self, decided: Sequence[DecidedValue], _now: float) -> None:
+        """Discard the slots, after looking in them for a new configuration and for the alarm."""
+        self._proposals.discard(slot.proposal_id for slot in decided if slot.proposal_id is not None)
+        self._membership.adopt_newest_configuration()
+        batches = (decode_batch(slot.value.data) for slot in decided if isinstance(slot.value, Payload))
+        alarms = (entry.alarm for batch in batches for entry in batch.entries)
+        if not self._is_alarm_decided and self._alarm in alarms:
+            self._is_alarm_decided = True
+            self._reports.append(StateQuarantined(self._reason, alarm_decided=True))
+
+    # For `Maintainer`
+
+    propose_at = inf
+
+    def maintain(self, _now: float) -> Iterator[Step]:
+        """Ask the driver to have the state rebuilt."""
+        while self._reports:
+            yield self._reports.pop(0)
+
+    def propose_due(self, now: float) -> None:
+        """Propose no maintenance."""
+
+    def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
+        """Leave the timers of maintenance stopped."""
+
+    def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
+        """Ignore a peer's state. A matching hash must not end the alarm, because a corrupt page does not change it."""

@@ -1,0 +1,132 @@
+"""The last stage of the replica's loop, and the writes that a leader makes of its own accord to maintain the store."""
+
+from collections.abc import Callable, Iterator
+from math import inf
+
+from kvproto.command_pb2 import Entry
+
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.effects import LeadershipChanged
+from kvstore.paxos.messages import SnapshotOffer
+from kvstore.paxos.types import AcceptorId
+from kvstore.replica.leadership.member_state import publish
+from kvstore.replica.messages import StateDigest
+from kvstore.replica.steps import CheckpointState, FetchSnapshot, Step
+from kvstore.replica.storage.corruption import CorruptionCheck
+from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
+from kvstore.replica.storage.log_queue import LogQueue
+from kvstore.replica.storage.maintenance import MaintenanceScheduler
+from kvstore.state.store import WRITABLE_PHASES, Phase, StoreMaintainer
+
+
+class Maintainer:
+    """Turns the tasks that `scheduler` finds due into steps and writes.
+
+    Args:
+        submit: Queues a write.
+        replay_end: For the only voter, the slot after the last batch of its previous run; otherwise 0.
+
+    Attributes:
+        propose_at: When to call `propose_due`.
+    """
+
+    def __init__(
+        self,
+        paxos: Paxos,
+        store: StoreMaintainer,
+        scheduler: MaintenanceScheduler,
+        *,
+        log_queue: LogQueue,
+        corruption_check: CorruptionCheck,
+        submit: Callable[[Entry], None],
+        replay_end: int,
+    ) -> None:
+        self._paxos = paxos
+        self._store = store
+        self._scheduler = scheduler
+        self._log_queue = log_queue
+        self._corruption_check = corruption_check
+        self._submit = submit
+        self._disk_alarm = DiskAlarmProposer(paxos, store, submit=submit)
+        self._replay_end = replay_end
+        self._is_replaying = store.applied_end < replay_end
+        self.propose_at = -inf
+        self._snapshot_source: AcceptorId | None = None
+        self._unpersisted: EffectiveConfiguration | None = None
+
+    def maintain(self, now: float) -> Iterator[Step]:
+        """Fetch a snapshot, commit, checkpoint, truncate the log and delete compacted rows, each as it is due."""
+        store, scheduler = self._store, self._scheduler
+        if self._snapshot_source is not None:
+            source, self._snapshot_source = self._snapshot_source, None
+            yield FetchSnapshot(source)
+        if store.phase not in WRITABLE_PHASES:
+            return
+        if self._unpersisted is not None:
+            self._persist_configuration(self._unpersisted)
+        if now >= scheduler.due_at:
+            first_slot = scheduler.prepare_truncation()
+            if first_slot is not None and first_slot > self._paxos.status().first_slot:
+                self._log_queue.truncate(first_slot)
+            scheduler.run_due(now)  # collects garbage and commits
+        # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
+        if scheduler.needs_checkpoint and self._log_queue.syncing_since >= now:
+            yield CheckpointState(scheduler.begin_checkpoint(now))
+        # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
+        if now >= self._corruption_check.recheck_at:
+            self._corruption_check.recheck(now)
+
+    def _persist_configuration(self, newest: EffectiveConfiguration) -> None:
+        """Get the store to disk up to the slot at which a configuration takes effect, and then tell the leader.
+
+        The leader holds back the next membership change until a quorum has done so.
+        """
+        if self._store.durable_end >= newest.from_slot:
+            publish(self._paxos, durable_epoch=newest.configuration.epoch)
+            self._unpersisted = None
+        elif self._store.applied_end >= newest.from_slot:
+            self._scheduler.needs_checkpoint = True
+
+    def propose_due(self, now: float) -> None:
+        """As leader, queue the compactions, session expiries and changes of the disk alarm that are due."""
+        self.propose_at = now + self._paxos.config.heartbeat_s / 2
+        self._disk_alarm.run(now)
+        if self._is_replaying:
+            return
+        commands = self._scheduler.take_due_commands(now)  # a follower keeps the timers running too
+        if self._paxos.is_leader:
+            for entry in commands:
+                self._submit(entry)
+
+    def next_deadline(self) -> float:
+        """Return when there is work. Heartbeats and election timers wake the node often enough for `propose_at`."""
+        if self.propose_at == -inf:
+            return -inf
+        if self._store.phase is Phase.CHECKPOINTING:
+            return inf
+        return min(self._scheduler.due_at, self._corruption_check.recheck_at)
+
+    def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
+        """Handle a peer's word on its state. Raises `StateCorrupt` if the local hash differs from the majority's."""
+        if isinstance(message, StateDigest):
+            self._corruption_check.receive(sender, message)
+        elif message.first_slot > self._paxos.decided_end:  # the sender's log lacks slots that this node needs
+            self._snapshot_source = sender
+
+    def on_applied(self, now: float, *, size_bytes: int) -> None:
+        """Record that this iteration applied slots with a total size of `size_bytes`."""
+        self._scheduler.on_applied(now, size_bytes=size_bytes)
+        if self._is_replaying or self._scheduler.has_history_grown:
+            self._is_replaying = self._store.applied_end < self._replay_end
+            self.propose_at = -inf
+
+    def on_configuration_stored(self, newest: EffectiveConfiguration) -> None:
+        """Record the store's newest configuration, which may be neither in effect nor on disk yet."""
+        self._unpersisted = newest
+
+    def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
+        """Pause or resume the timers, and let a new leader act at once: an embedded store may be open for a moment."""
+        has_leader = change.leader is not None
+        self._scheduler.on_leadership_changed(now, has_leader=has_leader, is_leader=self._paxos.is_leader)
+        self.propose_at = -inf

@@ -1,0 +1,44 @@
+"""A quarantined replica leaves its state alone, whatever was under way when the corruption was found."""
+
+import pytest
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
+
+from kvstore.replica.steps import CheckpointState, Respond
+from kvstore.state.errors import StateCorrupt
+from tests.replica.cluster import Cluster, put
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("message_delays", range(5))
+def test_state_is_neither_used_nor_served(cluster: Cluster, role: str, message_delays: int) -> None:
+    leader, follower, other = cluster.elect_and_put_via_each_member()
+    victim = leader if role == "leader" else follower
+    cluster.write(victim, Entry(lease_grant=LeaseGrantRequest(ID=1, TTL=60)))
+    for member in cluster.up:
+        member.replica.writes.add(put("k"))
+        member.replica.read()
+        member.replica.keep_alive([1])
+    for _ in range(message_delays):
+        for member in cluster.up:
+            cluster.run_loop_iteration(member.node_id)
+        cluster.deliver_all()
+
+    victim.replica.quarantine(StateCorrupt("injected"))
+    victim.iterations.clear()
+    statements: list[str] = []
+    victim.connection.set_trace_callback(statements.append)
+    applied_end = victim.store.applied_end
+    if victim is follower:
+        cluster.run_until_idle()  # the alarm is sent only once, so the change of leader must not overtake it
+        leader.replica.transfer_leadership(cluster.now, to=other.node_id)
+    cluster.run_until(lambda: cluster.has_leader_other_than(leader))
+    cluster.run(0.5)
+
+    assert [report.alarm_decided for report in victim.quarantine_reports] == [False, True]
+    assert (statements, victim.steps(Respond), victim.steps(CheckpointState)) == ([], [], [])
+    assert victim.store.applied_end == applied_end
+    assert victim.replica.next_deadline() > cluster.now
+    assert not other.pending_writes
+    assert other.allowed_reads
+    assert other.lease_ttls

@@ -113,13 +113,18 @@ class Harness(ExitStack):
         self.callback(generator.close)
         return generator
 
-    def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
-        """Fill the cluster with the given number of keys."""
+    def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None, times: int = 1) -> None:
+        """Fill the cluster with the given number of keys, and write each of them `times` times."""
         self.show_progress(f"writing {keys:,} keys")
         data = replace(
             workloads.default_dataset(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes
         )
-        workloads.run(lambda runner: runner.write(data), cluster, self.settings)
+
+        async def write(runner: workloads.Runner) -> None:
+            for _ in range(times):
+                await runner.write(data)
+
+        workloads.run(write, cluster, self.settings)
 
     def run_alternating(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:
         """Run each variant once per round. The order rotates, so that no variant always runs first."""
@@ -150,7 +155,7 @@ class Harness(ExitStack):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row of a result table, with an optional performance target.
+    """A row of a result table.
 
     Attributes:
         cpu: The CPU time that all nodes together spent per operation.
@@ -159,8 +164,6 @@ class Row:
 
     label: str
     value: str
-    target: str = ""
-    meets_target: bool = True
     cpu: str = ""
     times_better: float = math.nan
 
@@ -213,15 +216,7 @@ def find_version(name: str, settings: Settings) -> str | None:
         return None
 
 
-def compare_samples(
-    label: str,
-    samples: Sequence[float],
-    baseline: Sequence[float],
-    unit: str,
-    *,
-    target_ratio_min: float | None = None,
-    target_ratio_max: float | None = None,
-) -> Row:
+def compare_samples(label: str, samples: Sequence[float], baseline: Sequence[float], unit: str) -> Row:
     """Return a row with two medians, their ratio, and the range of the ratios in single rounds.
 
     Args:
@@ -229,8 +224,6 @@ def compare_samples(
         samples: One value per round.
         baseline: The values to compare with, from the same rounds.
         unit: Suffix for the values. Lower is better, except for "/s".
-        target_ratio_min: Target for the ratio, if higher is better.
-        target_ratio_max: Target for the ratio, if lower is better.
     """
     medians = median(samples), median(baseline)
     ratio = medians[0] / medians[1] if medians[1] else math.nan
@@ -238,24 +231,17 @@ def compare_samples(
     ratios = [sample / base for sample, base in zip(samples, baseline, strict=True) if base]
     if len(ratios) > 1:
         text += f" ({min(ratios):.2f}–{max(ratios):.2f})"
-    row = Row(label, text, times_better=ratio if unit == "/s" else 1 / ratio)
-    if target_ratio_min is not None:
-        return replace(row, target=f"≥ {target_ratio_min:g}×", meets_target=ratio >= target_ratio_min)
-    if target_ratio_max is not None:
-        return replace(row, target=f"≤ {target_ratio_max:g}×", meets_target=ratio <= target_ratio_max)
-    return row
+    return Row(label, text, times_better=ratio if unit == "/s" else 1 / ratio)
 
 
 def _format_pair(values: Iterable[float], unit: str) -> str:
     return " vs ".join(f"{value:,.{2 if value < 10 else 1 if value < 100 else 0}f}{unit}" for value in values)
 
 
-def compare_rounds(
-    label: str, rounds: list[Json], baseline: list[Json], field: str = "per_second", **target: float | None
-) -> Row:
-    """Return a row that compares a rate or a time in milliseconds. `target` goes to `compare_samples`."""
+def compare_rounds(label: str, rounds: list[Json], baseline: list[Json], field: str = "per_second") -> Row:
+    """Return a row that compares a rate or a time in milliseconds."""
     samples, base_samples = ([result[field] for result in results] for results in (rounds, baseline))
-    row = compare_samples(label, samples, base_samples, "/s" if field == "per_second" else " ms", **target)
+    row = compare_samples(label, samples, base_samples, "/s" if field == "per_second" else " ms")
     if "server_cpu_us" not in rounds[0]:
         return row
     cpu_us = (median(result["server_cpu_us"] for result in results) for results in (rounds, baseline))
@@ -265,4 +251,4 @@ def compare_rounds(
 def compare_put_p99(activity: str, data: Json) -> Row:
     """Return a row that compares put latency during and before a background activity."""
     label = f"Put p99 during vs before {activity}"
-    return compare_samples(label, [data["during_p99_ms"]], [data["before_p99_ms"]], " ms", target_ratio_max=3)
+    return compare_samples(label, [data["during_p99_ms"]], [data["before_p99_ms"]], " ms")

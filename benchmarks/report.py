@@ -11,9 +11,10 @@ import platform
 import re
 import sqlite3
 import subprocess
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import geometric_mean, median
 from typing import Any, Final
@@ -41,6 +42,17 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Write outage after the leader is killed": ("killed-leader", 0),
     "Memory per node with a million keys": ("footprint", 0),
 }
+_PLANNED_CONNECTIONS: Final = (1, 12, 384)
+_PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))
+_REASONS_FOR_ETCD: Final = {  # each is listed only if etcd has the better result in that row
+    "A single writer, on fast disks": ("puts-1", 0),
+    "Transactions from a few clients": ("txns-12", 0),
+    "Large values": ("large-put", 0),
+    "Loading many keys": ("bulk-load", 0),
+    "Deleting many keys": ("range-delete", 0),
+    "Kubernetes with many changes": ("apiserver", 2),
+    "Replacing a large node quickly": ("replacement", 0),
+}
 _BENCHMARKS: Final = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
 _PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine
 _BETTER_COLOR: Final = "#1b6ca8"
@@ -49,13 +61,12 @@ _WORSE_COLOR: Final = "#d9730d"
 
 def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
     """Return the metadata that is saved with a benchmark's data."""
-    processor = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     return {
         **({"baseline": _find_commit(Path(settings.baseline).parent)} if settings.baseline else {}),
         "measured_at": dt.datetime.now(dt.UTC).isoformat(timespec="seconds"),
         "commit": _find_commit(ROOT),
         "machine": {
-            "processor": processor[1] if processor else "unknown",
+            "processor": name_processor(Path("/proc/cpuinfo").read_text()),
             "cores": os.cpu_count(),
             "memory": f"{psutil.virtual_memory().total // 1024} kB",
             "kernel": platform.release(),
@@ -67,6 +78,13 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
         },
         "settings": {name: value for name, value in asdict(settings).items() if name not in _PROGRAM_PATHS},
     }
+
+
+def name_processor(cpuinfo: str) -> str:
+    """Return the name in the text of /proc/cpuinfo, with the model's numbers: a hypervisor may name only the brand."""
+    if found := re.search(r"cpu family\s*: (\d+)\nmodel\s*: (\d+)\nmodel name\s*: (.*)", cpuinfo):
+        return f"{found[3]}, family {found[1]} model {found[2]}"
+    return "unknown processor"
 
 
 def _find_commit(directory: Path) -> str:
@@ -99,30 +117,76 @@ def update_docs() -> None:
 
 
 def render_page(page: str, results: Mapping[str, Json]) -> str:
-    """Return `page` with the text between each suite's markers replaced by the suite's table."""
+    """Return `page` with the text between each pair of markers replaced by its table."""
+    page = _replace_generated(page, "rates", _format_planned_rates(results))
+    page = _replace_generated(page, "events", _format_planned_events(results))
+    page = _replace_generated(page, "reasons for etcd", _format_reasons_for_etcd(results))
     for suite in SUITES:
         page = _replace_generated(page, suite.name, format_table(suite, results, is_detailed=False))
     return page
 
 
+def _format_planned_rates(results: Mapping[str, Json]) -> str:
+    """Return a table of kvstore's rates and latencies. Two digits are more than a new run would reproduce."""
+
+    def format_cells(name: str) -> list[str]:
+        if name not in results:
+            return ["", ""]
+        rate, p50_ms, p99_ms = (
+            f"{float(f'{_median(results[name], field=field):.2g}'):,g}" for field in ("per_second", "p50_ms", "p99_ms")
+        )
+        return [f"{rate}/s", f"{p50_ms} ms; {p99_ms} ms"]
+
+    table, names = [["", "Rate", "Median latency; p99", "Rate between zones", "Median latency; p99"]], []
+    for kind, count in product(connections.WORKLOADS, _PLANNED_CONNECTIONS):
+        loopback, zones = f"{kind}-{count}", f"zones-{kind}-{count}"
+        table.append([connections.describe_load(kind, count), *format_cells(loopback), *format_cells(zones)])
+        names += [loopback, zones]
+    return _format_with_circumstances(table, names, results)
+
+
+def _format_planned_events(results: Mapping[str, Json]) -> str:
+    rows = [_find_row(name, index, results) for name, index in _PLANNED_EVENTS if name in results]
+    table = [["", "kvstore", "etcd"], *([row.label, *_split_figures(row)] for row in rows)]
+    return _format_with_circumstances(table, [name for name, _ in _PLANNED_EVENTS], results)
+
+
+def _format_reasons_for_etcd(results: Mapping[str, Json]) -> str:
+    table, names = [["For", "Measurement", "kvstore", "etcd"]], []
+    for reason, (name, index) in _REASONS_FOR_ETCD.items():
+        if name in results and (row := _find_row(name, index, results)).times_better < 1:
+            table.append([reason, row.label, *_split_figures(row)])
+            names.append(name)
+    return _format_with_circumstances(table, names, results)
+
+
 def render_readme(readme: str, results: Mapping[str, Json]) -> str:
     """Return `readme` with its comparison replaced."""
-    lines = ["| | kvstore | etcd 3.5 | kvstore between zones | etcd between zones |", "| --- " * 5 + "|"]
+    table, names = [["", "kvstore", "etcd", "kvstore between zones", "etcd between zones"]], []
     for label, (name, index) in _SUMMARY.items():
-        cells = [cell for each in (name, f"zones-{name}") for cell in _format_both_stores(each, index, results)]
-        lines.append(f"| {label} | {' | '.join(cells)} |")
-    return _replace_generated(readme, "summary", "\n".join([*lines, "", _describe_cost_of_delays(results)]))
+        pair = [name, f"zones-{name}"]
+        table.append([label, *(cell for each in pair for cell in _format_both_stores(each, index, results))])
+        names += pair
+    summary = f"{_format_with_circumstances(table, names, results)}\n{_describe_cost_of_delays(results)}"
+    return _replace_generated(readme, "summary", summary)
+
+
+def _find_row(name: str, index: int, results: Mapping[str, Json]) -> Row:
+    return list(_BENCHMARKS[name].summarize(results[name]["data"]))[index]
+
+
+def _split_figures(row: Row) -> list[str]:
+    """Return the two figures that a row compares, without their ratio."""
+    return row.value.partition(":")[0].split(" vs ")
 
 
 def _format_both_stores(name: str, index: int, results: Mapping[str, Json]) -> list[str]:
-    """Return the figures of kvstore and etcd in one row. The better is bold: the higher rate, or else the lower."""
+    """Return the figures of kvstore and etcd in one row. The better is bold."""
     if name not in results:
         return ["", ""]
-    row = list(_BENCHMARKS[name].summarize(results[name]["data"]))[index]
-    cells = [re.split(r":| \(", side)[0] for side in row.value.split(" vs ")]
-    numbers = [float(re.sub(r"[^\d.]", "", cell)) for cell in cells]
-    best = max(numbers) if cells[0].endswith("/s") else min(numbers)
-    return [f"**{cell}**" if number == best else cell for cell, number in zip(cells, numbers, strict=True)]
+    row = _find_row(name, index, results)
+    ours, theirs = _split_figures(row)
+    return [f"**{ours}**", theirs] if row.times_better > 1 else [ours, f"**{theirs}**"]
 
 
 def _describe_cost_of_delays(results: Mapping[str, Json]) -> str:
@@ -132,9 +196,7 @@ def _describe_cost_of_delays(results: Mapping[str, Json]) -> str:
         return "The cost of the delays was not measured."
 
     def loss(sweep: str, store: str) -> str:
-        shares = (
-            _median_rate(results[f"{sweep}-{name}"], store) / _median_rate(results[name], store) for name in names
-        )
+        shares = (_median(results[f"{sweep}-{name}"], store) / _median(results[name], store) for name in names)
         return f"{1 - geometric_mean(shares):.0%}"
 
     return (
@@ -144,8 +206,8 @@ def _describe_cost_of_delays(results: Mapping[str, Json]) -> str:
     )
 
 
-def _median_rate(result: Json, store: str) -> float:
-    return float(median(each["per_second"] for each in result["data"][store]))
+def _median(result: Json, store: str = "kvstore", *, field: str = "per_second") -> float:
+    return float(median(each[field] for each in result["data"][store]))
 
 
 def _replace_generated(page: str, name: str, text: str) -> str:
@@ -161,28 +223,44 @@ def format_table(suite: Suite, results: Mapping[str, Json], *, is_detailed: bool
     Args:
         is_detailed: Add what only developers need: the CPU time, and the comparison with a baseline.
     """
-    header = ["Name", "Measurement", "Result", "Target", "CPU per operation", "Against the baseline"]
-    table, dates, others = [header, ["---"] * len(header)], set(), set()
+    table, baselines = [["Name", "Measurement", "Result", "CPU per operation", "Against the baseline"]], set()
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
-            dates.add(result["measured_at"][:10])
-            if "etcd" in benchmark.requires:
-                others.add(f"with etcd {result['versions']['etcd']}")
             against_baseline = []
             if is_detailed and "baseline" in result:
-                others.add(f"with the baseline `{result['baseline']}`")
+                baselines.add(f" The baseline is `{result['baseline']}`.")
                 against_baseline = _format_baseline(benchmark, result)
             for index, row in enumerate(benchmark.summarize(result["data"])):
-                target = row.target + ("" if row.meets_target else ", **missed**")
                 ratio = against_baseline[index] if against_baseline else ""
-                cpu = row.cpu if is_detailed else ""
-                table.append(["" if index else name, row.label, row.value, target, cpu, ratio])
-    if not dates:
+                table.append(["" if index else name, row.label, row.value, row.cpu if is_detailed else "", ratio])
+    columns = [column for column in zip(*table, strict=True) if any(column[1:])]  # keep those with data
+    text = _format_with_circumstances(list(zip(*columns, strict=True)), suite.benchmarks, results)
+    return text + "".join(sorted(baselines))
+
+
+def _format_with_circumstances(
+    table: Sequence[Sequence[str]], names: Iterable[str], results: Mapping[str, Json]
+) -> str:
+    """Return a Markdown table, and under it when and on which processors the benchmarks in `names` were measured."""
+    by_processor: dict[str, dict[str, Json]] = {}
+    for name in names:
+        if result := results.get(name):
+            processor = f"{result['machine']['cores']} cores ({result['machine']['processor']})"
+            by_processor.setdefault(processor, {})[name] = result
+    if not by_processor:
         return "Not measured."
-    columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # keep those with data rows
-    lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
-    circumstances = [f"on {' and '.join(sorted(dates))}", *sorted(others)]
-    return "\n".join([*lines, "", f"Measured {', '.join(circumstances)}."])
+    header, *rows = table
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows)]
+    notes: list[str] = []
+    # The processor of most results comes first, so that only the exceptions need to be listed.
+    for processor, group in sorted(by_processor.items(), key=lambda item: -len(item[1])):
+        dates = sorted({result["measured_at"][:10] for result in group.values()})
+        etcds = sorted(
+            {f", with etcd {version}" for each in group.values() if (version := each["versions"].get("etcd"))}
+        )
+        subject = f"Exceptions: {', '.join(group)}, measured" if notes else "Measured"
+        notes.append(f"{subject} on {' and '.join(dates)}, on {processor}{''.join(etcds)}.")
+    return "\n".join([*lines, "", " ".join(notes)])
 
 
 def _format_baseline(benchmark: Benchmark, result: Json) -> list[str]:
@@ -247,10 +325,10 @@ def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
 
 def _draw_connections(panels: Any, results: Mapping[str, Json]) -> None:
     """Draw both stores' median rates by the number of connections, with a panel for each kind of request."""
-    for axes, (name, (label, *_)) in zip(panels, connections.WORKLOADS.items(), strict=True):
+    for axes, (name, (label, _)) in zip(panels, connections.WORKLOADS.items(), strict=True):
         counts = [count for count in connections.COUNTS if f"{name}-{count}" in results]
         for store, color, marker in (("kvstore", _BETTER_COLOR, "o"), ("etcd", _WORSE_COLOR, "s")):
-            rates = [_median_rate(results[f"{name}-{count}"], store) for count in counts]
+            rates = [_median(results[f"{name}-{count}"], store) for count in counts]
             axes.plot(counts, rates, marker=marker, color=color, label=store)
         axes.set(title=label, xlabel="Connections", xscale="log")
         axes.set_xticks(connections.COUNTS, map(str, connections.COUNTS))

@@ -24,8 +24,8 @@ class _LeaseClient:
 
     def __init__(self, channel: Any, count: int) -> None:
         self._channel = channel
-        # At 1500 grants per second or more, all leases are granted before the first expires.
-        self._ttl_s = 10 + count // 1500
+        # At 2500 grants per second or more, all leases are granted before the first expires.
+        self._ttl_s = 10 + count // 2500
         self._lease_ids = range(1, count + 1)
         self._ids_with_keys = self._lease_ids[:: max(1, count // _LEASES_WITH_KEYS)]
         self._renewed_at: dict[int, float] = {}
@@ -101,12 +101,7 @@ def _summarize_leases(data: Json) -> Iterator[Row]:
     renewals = f"{data['renewals_per_second']:,.0f}/s, {data['renewal_cpu_us']:.0f} µs of CPU each"
     yield Row("Keep-alives on one stream", renewals)
     p50_ms, max_ms = data["expiry_delay"]["p50_ms"], data["expiry_delay"]["max_ms"]
-    yield Row(
-        "Expiry delay beyond the TTL",
-        f"p50 {p50_ms:,.0f} ms, maximum {max_ms:,.0f} ms",
-        target="≤ 5 s",
-        meets_target=max_ms <= 5000,
-    )
+    yield Row("Expiry delay beyond the TTL", f"p50 {p50_ms:,.0f} ms, maximum {max_ms:,.0f} ms")
 
 
 def _measure_compaction(harness: Harness) -> Json:
@@ -114,8 +109,7 @@ def _measure_compaction(harness: Harness) -> Json:
     revisions = harness.settings.large_key_count  # As many revisions as the large-database benchmarks have keys.
     cluster, keys = harness.start_cluster(), revisions // _REVISIONS_PER_KEY
     generator = harness.start_load_generator(cluster)
-    for _ in range(_REVISIONS_PER_KEY):
-        harness.write_keys(cluster, keys)
+    harness.write_keys(cluster, keys, times=_REVISIONS_PER_KEY)
     workload = harness.settings.client_library_workload("put", in_flight=4, keys=keys)
     client = harness.enter_context(Client(cluster.endpoints_leader_first()))
     before = generator.run(workload)

@@ -23,8 +23,7 @@ from kvstore.acceptor_log.directory import open_state_read_only
 
 _WRITES_PER_S: Final = 1_000
 _LOSS_ROUNDS_MAX: Final = 3
-_LOSS_MAX_S: Final = 2
-_MEMORY_MAX_MB: Final = 300
+_WRITING_S: Final = 4
 _REQUIRES: Final = ("weed", "s3fs")
 
 
@@ -111,7 +110,7 @@ async def _write_until_disaster(cluster: Cluster, seconds: float, value: bytes) 
 def _lose_all_nodes(harness: Harness, admin: _Admin) -> Json:
     cluster = harness.start_cluster()
     url, archiver = admin.archive(cluster)
-    seconds = 2 * _LOSS_MAX_S + random.random()  # ends anywhere between two segments
+    seconds = _WRITING_S + random.random()  # ends anywhere between two segments
     ages_s = asyncio.run(_write_until_disaster(cluster, seconds, bytes(harness.settings.value_bytes)))
     archiver.kill()  # it may have run on one of the lost machines
     lost = ages_s[admin.restore(url) :]
@@ -129,8 +128,6 @@ def _summarize_loss(data: Json) -> Iterator[Row]:
     yield Row(
         f"Writes lost with all nodes at {worst['per_second']:,.0f} puts/s, worst of {len(data['rounds'])}",
         f"{worst['lost_s']:.2f} s ({worst['lost_writes']:,} writes)",
-        target=f"≤ {_LOSS_MAX_S} s",
-        meets_target=worst["lost_s"] <= _LOSS_MAX_S,
     )
 
 
@@ -161,7 +158,7 @@ def _summarize_memory(data: Json) -> Iterator[Row]:
     for source in ("base", "log"):
         rss_mb = data[source]["archiver_rss_bytes"] / MB
         label = f"Peak memory of the archiver, {data['keys']:,} keys in the {source}"
-        yield Row(label, f"{rss_mb:.0f} MB", target=f"≤ {_MEMORY_MAX_MB} MB", meets_target=rss_mb <= _MEMORY_MAX_MB)
+        yield Row(label, f"{rss_mb:.0f} MB")
 
 
 SUITE: Final = Suite(

@@ -17,7 +17,6 @@ from benchmarks.load.generator import LoadGenerator
 from benchmarks.packet_loss import private_loopback
 
 _STORES: Final = ("kvstore", "etcd")
-_ROUND_TRIPS_MAX: Final = 1.3
 # Maps each label to a workload and the field of its result to compare.
 _NETWORK_WORKLOADS: Final = {
     "Latency of a lone put": (partial(workloads.puts, in_flight=1), "p50_ms"),
@@ -30,26 +29,24 @@ _LONE_AT_FOLLOWER: Final = {
 }
 
 
-def _compare_pair(label: str, rounds: Rounds, field: str = "per_second", **target: float | None) -> Row:
-    return compare_rounds(label, rounds["kvstore"], rounds["etcd"], field, **target)
+def _compare_pair(label: str, rounds: Rounds, field: str = "per_second") -> Row:
+    return compare_rounds(label, rounds["kvstore"], rounds["etcd"], field)
 
 
-def compare_workload(
-    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], target_ratio_min: float | None = None
-) -> Benchmark:
-    """Return a benchmark of both stores' throughput, where kvstore aims for `target_ratio_min` times etcd's."""
+def compare_workload(label: str, workload: Callable[[workloads.Runner], Awaitable[Json]]) -> Benchmark:
+    """Return a benchmark of both stores' throughput."""
     return Benchmark(
         lambda harness: harness.compare_clusters(harness.shared_stores(), workload),
-        lambda data: [_compare_pair(label, data, target_ratio_min=target_ratio_min)],
+        lambda data: [_compare_pair(label, data)],
         requires=("etcd",),
     )
 
 
-def _compare_libraries(label: str, operation: Literal["put", "get"], in_flight: int, **target: float) -> Benchmark:
+def _compare_libraries(label: str, operation: Literal["put", "get"], in_flight: int) -> Benchmark:
     """Return a benchmark of each store with its own Python library.
 
-    It compares the median latency if `in_flight` is 1, and the throughput otherwise. `target` bounds the desired
-    ratio of kvstore's result to etcd's. A baseline is called through this build's client.
+    It compares the median latency if `in_flight` is 1, and the throughput otherwise. A baseline is called through
+    this build's client.
     """
 
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
@@ -69,12 +66,10 @@ def _compare_libraries(label: str, operation: Literal["put", "get"], in_flight: 
 
     field = "p50_ms" if in_flight == 1 else "per_second"
     requires = ("etcd", "aetcd")
-    return Benchmark(measure, lambda data: [_compare_pair(label, data, field, **target)], requires)
+    return Benchmark(measure, lambda data: [_compare_pair(label, data, field)], requires)
 
 
-def _compare_failover(
-    label: str, fault: signal.Signals, target_ratio_max: float | None = None, *, drops_packets: bool = False
-) -> Benchmark:
+def _compare_failover(label: str, fault: signal.Signals, *, drops_packets: bool = False) -> Benchmark:
     def measure(harness: Harness) -> Json:
         if drops_packets:
             harness.enter_context(private_loopback())
@@ -82,7 +77,7 @@ def _compare_failover(
         return harness.compare_clusters(stores, partial(workloads.failover, fault=fault, drops_packets=drops_packets))
 
     def summarize(data: Json) -> Iterator[Row]:
-        yield _compare_pair(label, data, "outage_ms", target_ratio_max=target_ratio_max)
+        yield _compare_pair(label, data, "outage_ms")
         ours, theirs = (max(result["outage_ms"] for result in data[store]) for store in _STORES)
         yield Row(f"Longest of {len(data['kvstore'])} outages", f"{ours:,.0f} ms vs {theirs:,.0f} ms")
 
@@ -110,7 +105,7 @@ def _compare_round_trips(round_trip_ms: int) -> Benchmark:
         for name, rounds in data.items():
             ours, theirs = (median(r["p50_ms"] for r in rounds[store]) / round_trip_ms for store in _STORES)
             label = f"Round trips of a lone {name} at a follower, {round_trip_ms} ms between nodes"
-            yield Row(label, f"{ours:.2f} vs {theirs:.2f}", f"≤ {_ROUND_TRIPS_MAX}", ours <= _ROUND_TRIPS_MAX)
+            yield Row(label, f"{ours:.2f} vs {theirs:.2f}")
 
     return Benchmark(measure, summarize, requires=("etcd",))
 
@@ -121,31 +116,29 @@ SUITE: Final = Suite(
     # These benchmarks share their clusters, so those that leave much data behind come last. `get` must precede the
     # benchmarks of the Python libraries, which overwrite the values that `get` expects to read.
     {
-        "put": compare_workload("Puts, 256 in flight", workloads.puts, target_ratio_min=1.5),
-        "get": compare_workload("Gets, 256 in flight", workloads.gets, target_ratio_min=1.5),
-        "follower-put": compare_workload("Lone puts at a follower", _LONE_AT_FOLLOWER["put"], target_ratio_min=0.75),
-        "follower-get": compare_workload("Lone gets at a follower", _LONE_AT_FOLLOWER["get"], target_ratio_min=0.9),
-        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, target_ratio_min=3.5),
-        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1, target_ratio_max=1.5),
-        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1, target_ratio_max=1.5),
-        "txn": compare_workload("Compare-and-put transactions", workloads.transactions, target_ratio_min=1),
-        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts, target_ratio_min=1),
-        "page": compare_workload("Pages of 500 keys", workloads.pages, target_ratio_min=1),
-        "old-page": compare_workload(
-            "Pages at an older revision", partial(workloads.pages, older=True), target_ratio_min=1
-        ),
-        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists, target_ratio_min=1),
-        "count": compare_workload("Counts of 10,000 keys", workloads.counts, target_ratio_min=2),
+        "put": compare_workload("Puts, 256 in flight", workloads.puts),
+        "get": compare_workload("Gets, 256 in flight", workloads.gets),
+        "follower-put": compare_workload("Lone puts at a follower", _LONE_AT_FOLLOWER["put"]),
+        "follower-get": compare_workload("Lone gets at a follower", _LONE_AT_FOLLOWER["get"]),
+        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256),
+        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1),
+        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1),
+        "txn": compare_workload("Compare-and-put transactions", workloads.transactions),
+        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts),
+        "page": compare_workload("Pages of 500 keys", workloads.pages),
+        "old-page": compare_workload("Pages at an older revision", partial(workloads.pages, older=True)),
+        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists),
+        "count": compare_workload("Counts of 10,000 keys", workloads.counts),
         "mixed": compare_workload("Mixed reads, writes and watches", workloads.mixed),
-        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out, target_ratio_min=0.8),
-        "replay": compare_workload("Watch replay, events", workloads.watch_replay, target_ratio_min=0.8),
+        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out),
+        "replay": compare_workload("Watch replay, events", workloads.watch_replay),
         "replay-prev-kv": compare_workload(
             "Watch replay with prev_kv, events", partial(workloads.watch_replay, prev_kv=True)
         ),
-        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, target_ratio_min=0.9),
-        "range-delete": compare_workload("Range delete, keys", workloads.range_delete, target_ratio_min=1),
-        "lease-grant": compare_workload("Lease grants", workloads.lease_grants, target_ratio_min=1),
-        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, target_ratio_min=0.85),
+        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load),
+        "range-delete": compare_workload("Range delete, keys", workloads.range_delete),
+        "lease-grant": compare_workload("Lease grants", workloads.lease_grants),
+        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts),
     },
 )
 NETWORK_SUITE: Final = Suite(
@@ -161,10 +154,8 @@ FAILOVER_SUITE: Final = Suite(
     "failover",
     "Compare the write outage after a leader failure with etcd.",
     {
-        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, target_ratio_max=0.4),
+        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL),
         "frozen-leader": _compare_failover("Write outage, leader frozen", signal.SIGSTOP),
-        "vanished-host": _compare_failover(
-            "Write outage, leader's host vanished", signal.SIGSTOP, target_ratio_max=0.4, drops_packets=True
-        ),
+        "vanished-host": _compare_failover("Write outage, leader's host vanished", signal.SIGSTOP, drops_packets=True),
     },
 )

@@ -14,10 +14,10 @@ from benchmarks.load import workloads
 from benchmarks.suites.compare import compare_workload
 
 COUNTS: Final = (1, 3, 12, 48, 384)
-WORKLOADS: Final = {  # the label, the workload, and the target for each count as a ratio to etcd
-    "puts": ("Puts", workloads.puts, (0.8, 0.8, 1, 1.2, 1.4)),
-    "gets": ("Gets", workloads.gets, (1.2, 1.2, 1.2, 1.1, 1.1)),
-    "txns": ("Transactions", workloads.transactions, (0.7, 0.7, 0.9, 0.9, 0.9)),
+WORKLOADS: Final = {
+    "puts": ("Puts", workloads.puts),
+    "gets": ("Gets", workloads.gets),
+    "txns": ("Transactions", workloads.transactions),
 }
 
 
@@ -36,8 +36,8 @@ SUITE: Final = Suite(
     "connections",
     "Compare with etcd under many connections that each have one request in flight.",
     {
-        f"{kind}-{count}": compare_workload(describe_load(kind, count), spread_load(kind, count), target)
-        for kind, (_, _, targets) in WORKLOADS.items()
-        for count, target in zip(COUNTS, targets, strict=True)
+        f"{kind}-{count}": compare_workload(describe_load(kind, count), spread_load(kind, count))
+        for kind in WORKLOADS
+        for count in COUNTS
     },
 )

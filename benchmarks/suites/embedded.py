@@ -55,7 +55,7 @@ def _time_calls(operation: Operation, client: object, settings: Settings) -> Jso
     return {"mean_ms": 1e3 * elapsed_s / calls, "client_cpu_us": 1e6 * (time.process_time() - start_cpu) / calls}
 
 
-def _compare(label: str, *, ours: Operation, theirs: Operation, target_ratio_max: float | None = None) -> Benchmark:
+def _compare(label: str, *, ours: Operation, theirs: Operation) -> Benchmark:
     def measure(harness: Harness) -> Json:
         directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
         store, redis = harness.enter_context(kvstore.open(directory / "store")), _start_redis(harness, directory)
@@ -65,7 +65,7 @@ def _compare(label: str, *, ours: Operation, theirs: Operation, target_ratio_max
         return harness.run_alternating({"kvstore": partial(timed, ours, store), "redis": partial(timed, theirs, redis)})
 
     def summarize(data: Json) -> Iterator[Row]:
-        yield compare_rounds(label, data["kvstore"], data["redis"], "mean_ms", target_ratio_max=target_ratio_max)
+        yield compare_rounds(label, data["kvstore"], data["redis"], "mean_ms")
 
     return Benchmark(measure, summarize, requires=("redis-server", "redis"), takes_baseline=False)
 
@@ -78,10 +78,10 @@ def _lock_and_unlock(client: Any) -> None:
 # Gets
 
 _GET_STORES: Final = {"kvstore": "kvstore", "redis": "Redis", "sqlite3": "sqlite3", "diskcache": "diskcache"}
-_GET_WORKLOADS: Final = {  # the label and the target against Redis
-    "repeated": ("Repeated get", 0.1),
-    "beside_writer": ("Repeated get while another process writes other keys", 0.1),
-    "first": ("First get of a key", 1.0),
+_GET_WORKLOADS: Final = {
+    "repeated": "Repeated get",
+    "beside_writer": "Repeated get while another process writes other keys",
+    "first": "First get of a key",
 }
 
 
@@ -155,9 +155,9 @@ def _measure_gets(harness: Harness) -> Json:
 
 
 def _summarize_gets(data: Json) -> Iterator[Row]:
-    for workload, (label, target) in _GET_WORKLOADS.items():
+    for workload, label in _GET_WORKLOADS.items():
         ours, redis, *others = ([result[workload] for result in data[name]] for name in _GET_STORES)
-        yield compare_samples(label, ours, redis, " µs", target_ratio_max=target)
+        yield compare_samples(label, ours, redis, " µs")
         yield Row("The same in sqlite3; in diskcache", "; ".join(f"{median(times):.1f} µs" for times in others))
 
 
@@ -236,8 +236,7 @@ def _summarize_cost(data: Json) -> Iterator[Row]:
     for task, (label, field) in _COST_TASKS.items():
         ours, is_rate = data[task]["kvstore"], field == "per_second"
         if baseline := data[task].get("baseline"):
-            target = {"target_ratio_min": 0.95} if is_rate else {"target_ratio_max": 1.05}
-            yield compare_rounds(f"{label}, against the baseline", ours, baseline, field, **target)
+            yield compare_rounds(f"{label}, against the baseline", ours, baseline, field)
         else:
             yield Row(label, f"{median(result[field] for result in ours):,.0f}{'/s' if is_rate else ' ms'}")
 
@@ -254,15 +253,12 @@ SUITE: Final = Suite(
             "Put",
             ours=lambda store: store.put(_KEY, _VALUE),
             theirs=lambda redis: redis.set(_KEY, _VALUE),
-            target_ratio_max=2.7,
         ),
         "embedded-ttl": _compare(
             "Put with a TTL",
             ours=lambda store: store.put(_KEY, _VALUE, ttl=_TTL_S),
             theirs=lambda redis: redis.set(_KEY, _VALUE, ex=_TTL_S),
         ),
-        "embedded-lock": _compare(
-            "Lock and unlock", ours=_lock_and_unlock, theirs=_lock_and_unlock, target_ratio_max=4
-        ),
+        "embedded-lock": _compare("Lock and unlock", ours=_lock_and_unlock, theirs=_lock_and_unlock),
     },
 )

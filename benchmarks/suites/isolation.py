@@ -16,7 +16,6 @@ from benchmarks.isolation.clusters import (
 )
 from benchmarks.isolation.floods import FLOODS
 
-_P99_TARGET_MS: Final = 250
 _FAILURES: Final = {
     "elections": "elections",
     "lost_locks": "lost locks",
@@ -39,15 +38,14 @@ def _measure(flood: str, harness: Harness) -> Json:
 
 def _summarize(flood: str, data: Json) -> Iterator[Row]:
     ours, theirs = data["kvstore"], data["etcd"]
-    is_met = ours["p99_ms"] < max(_P99_TARGET_MS, theirs["p99_ms"])
     latencies = (f"{one['p99_ms']:,.0f} ms (quiet: {one['quiet_p99_ms']:,.0f})" for one in (ours, theirs))
     label = f"{FLOODS[flood].description}: put p99"
-    yield Row(label, " vs ".join(latencies), f"< {_P99_TARGET_MS} ms or etcd's", is_met)
+    yield Row(label, " vs ".join(latencies))
     failures = [
         ", ".join(f"{words}: {one[field]}" for field, words in _FAILURES.items() if one[field]) or "none"
         for one in (ours, theirs)
     ]
-    yield Row("Failures", " vs ".join(failures), "none", failures[0] == "none")
+    yield Row("Failures", " vs ".join(failures))
     yield Row("Memory growth", " vs ".join(f"{one['memory_growth_bytes'] / MB:,.0f} MB" for one in (ours, theirs)))
 
 

@@ -38,13 +38,13 @@ def _restart_follower(cluster: Cluster) -> Json:
 
 def _summarize_footprint(data: Json) -> Iterator[Row]:
     size = f"{data['keys']:,} keys"
-    for label, field, target in (("Memory", "rss_bytes", 0.4), ("Disk space", "disk_bytes", None)):
+    for label, field in (("Memory", "rss_bytes"), ("Disk space", "disk_bytes")):
         kvstore, etcd = ([data[field][store] / MB] for store in ("kvstore", "etcd"))
-        yield compare_samples(f"{label}, {size}", kvstore, etcd, " MB", target_ratio_max=target)
-    yield compare_rounds(f"Restart time, {size}", data["kvstore"], data["etcd"], "restart_ms", target_ratio_max=1)
+        yield compare_samples(f"{label}, {size}", kvstore, etcd, " MB")
+    yield compare_rounds(f"Restart time, {size}", data["kvstore"], data["etcd"], "restart_ms")
 
 
-def _compare_sizes(factor: float, target_ratio_min: float | None = None) -> Benchmark:
+def _compare_sizes(factor: float) -> Benchmark:
     """Return a benchmark that compares put throughput in a large and a small key space.
 
     The large one has `factor * settings.large_key_count` keys, and the small one has `settings.keys`.
@@ -64,7 +64,7 @@ def _compare_sizes(factor: float, target_ratio_min: float | None = None) -> Benc
 
     def summarize(data: Json) -> Iterator[Row]:
         label = f"Puts, {data['keys']:,} keys ({data['rss_bytes'] / MB:,.0f} MB of memory) vs {data['small_keys']:,}"
-        yield compare_rounds(label, data["large"], data["small"], target_ratio_min=target_ratio_min)
+        yield compare_rounds(label, data["large"], data["small"])
 
     return Benchmark(measure, summarize)
 
@@ -74,11 +74,11 @@ SUITE: Final = Suite(
     "Measure key spaces of up to 5,000,000 keys.",
     {
         # Paginated range reads that start at random keys.
-        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, target_ratio_min=0.5),
+        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages),
         "footprint": Benchmark(_measure_footprint, _summarize_footprint, requires=("etcd",)),
         "keys-10k": _compare_sizes(factor=0.01),
         "keys-100k": _compare_sizes(factor=0.1),
-        "keys-1m": _compare_sizes(factor=1, target_ratio_min=0.7),
+        "keys-1m": _compare_sizes(factor=1),
         "keys-5m": _compare_sizes(factor=5),
     },
 )

@@ -90,9 +90,9 @@ def _summarize_changes(data: Json) -> Iterator[Row]:
     stores = data["kvstore"], data["etcd"]
     for change, activity in _CHANGES.items():
         pauses, etcd_pauses = ([result[change]["pause_ms"] for result in rounds] for rounds in stores)
-        yield compare_samples(f"Longest write pause while {activity}", pauses, etcd_pauses, " ms", target_ratio_max=1)
+        yield compare_samples(f"Longest write pause while {activity}", pauses, etcd_pauses, " ms")
     errors, etcd_errors = (sum(sum(r[c]["errors"].values()) for r in rounds for c in _CHANGES) for rounds in stores)
-    yield Row("Failed puts during these changes", f"{errors} vs {etcd_errors}", target="0", meets_target=errors == 0)
+    yield Row("Failed puts during these changes", f"{errors} vs {etcd_errors}")
 
 
 def _measure_replacement(harness: Harness) -> Json:
@@ -123,12 +123,9 @@ def _summarize_replacement(data: Json) -> Iterator[Row]:
     stores = data["kvstore"], data["etcd"]
     # Compare the best rounds: etcd sometimes takes 7 s longer than usual, which could skew a median of so few rounds.
     times, etcd_times = ([min(result["seconds"] for result in rounds)] for rounds in stores)
-    yield compare_samples(
-        f"Replacing a node with {data['keys']:,} keys, best round", times, etcd_times, " s", target_ratio_max=2.5
-    )
+    yield compare_samples(f"Replacing a node with {data['keys']:,} keys, best round", times, etcd_times, " s")
     peak, etcd_peak = (max(result["peak_rss_bytes"] for result in rounds) / MB for rounds in stores)
-    value = f"{peak:,.0f} MB vs {etcd_peak:,.0f} MB"
-    yield Row("Peak memory of the new node", value, target="≤ 0.5×", meets_target=peak <= etcd_peak / 2)
+    yield compare_samples("Peak memory of the new node", [peak], [etcd_peak], " MB")
 
 
 SUITE: Final = Suite(

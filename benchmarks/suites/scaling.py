@@ -21,7 +21,7 @@ def _measure_nodes(harness: Harness) -> Json:
 
 
 def _summarize_nodes(data: Json) -> Iterator[Row]:
-    yield compare_rounds("Puts, 5 vs 3 nodes", data["5"], data["3"], target_ratio_min=0.55)
+    yield compare_rounds("Puts, 5 vs 3 nodes", data["5"], data["3"])
 
 
 def _measure_overload(harness: Harness) -> Json:
@@ -59,9 +59,9 @@ def find_saturation(ramp: Sequence[Json]) -> int:
 
 def _summarize_overload(data: Json) -> Iterator[Row]:
     levels = f"{data['factor'] * data['in_flight']:,} vs {data['in_flight']:,} in flight"
-    yield compare_rounds(f"Successful puts, {levels}", data["overloaded"], data["saturated"], target_ratio_min=0.7)
+    yield compare_rounds(f"Successful puts, {levels}", data["overloaded"], data["saturated"])
     peak, baseline = (max(data[f"peak_rss_bytes_{phase}"].values()) / MB for phase in ("overloaded", "saturated"))
-    yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB", target_ratio_max=2)
+    yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB")
 
 
 def _measure_commits(harness: Harness) -> Json:
@@ -77,12 +77,7 @@ def _measure_commits(harness: Harness) -> Json:
 
 def _summarize_commits(data: Json) -> Iterator[Row]:
     per_put = max(data["commits"].values()) / data["puts"]
-    yield Row(
-        f"Log commits per put, {data['in_flight']} in flight",
-        f"{per_put:.4f}",
-        target="< 0.1",
-        meets_target=per_put < 0.1,
-    )
+    yield Row(f"Log commits per put, {data['in_flight']} in flight", f"{per_put:.4f}")
 
 
 def sample_idle_cpu(cluster: Cluster, settings: Settings) -> dict[str, float]:
@@ -101,9 +96,7 @@ def _measure_idle(harness: Harness) -> Json:
 
 def _summarize_idle(data: Json) -> Iterator[Row]:
     percent = max(data["percent"].values())
-    yield Row(
-        "Idle CPU usage of the busiest node", f"{percent:.1f}% of a core", target="≤ 3%", meets_target=percent <= 3
-    )
+    yield Row("Idle CPU usage of the busiest node", f"{percent:.1f}% of a core")
 
 
 SUITE: Final = Suite(

@@ -14,15 +14,12 @@ def _clusters(harness: Harness) -> dict[str, Cluster]:
 
 
 def _compare(
-    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], field: str, **ratio_bounds: float
+    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], field: str = "per_second"
 ) -> Benchmark:
-    """Return a benchmark whose target is a bound on the secure-to-plaintext ratio of the result's `field`.
-
-    The workload runs for several rounds on each cluster, and each round gives one result.
-    """
+    """Return a benchmark that compares `field` of a workload's results, with and without security."""
     return Benchmark(
         lambda harness: harness.compare_clusters(_clusters(harness), workload),
-        lambda data: [compare_rounds(label, data["secure"], data["plaintext"], field, **ratio_bounds)],
+        lambda data: [compare_rounds(label, data["secure"], data["plaintext"], field)],
     )
 
 
@@ -37,7 +34,7 @@ def _measure_memory(harness: Harness) -> Json:
 
 def _summarize_memory(data: Json) -> Iterator[Row]:
     label = f"Memory, {data['keys']:,} keys"
-    yield compare_samples(label, [data["secure"] / MB], [data["plaintext"] / MB], " MB", target_ratio_max=1.2)
+    yield compare_samples(label, [data["secure"] / MB], [data["plaintext"] / MB], " MB")
 
 
 SUITE: Final = Suite(
@@ -46,14 +43,10 @@ SUITE: Final = Suite(
     {
         # Memory is measured first, while both clusters still hold the same data.
         "secure-memory": Benchmark(_measure_memory, _summarize_memory),
-        "secure-failover": _compare("Write outage, leader killed", workloads.failover, "outage_ms", target_ratio_max=2),
-        "secure-put": _compare("Puts, 256 in flight", workloads.puts, "per_second", target_ratio_min=0.8),
-        "secure-get": _compare("Gets, 256 in flight", workloads.gets, "per_second", target_ratio_min=0.8),
-        "secure-txn": _compare(
-            "Transactions, 64 in flight", workloads.transactions, "per_second", target_ratio_min=0.8
-        ),
-        "secure-mixed": _compare(
-            "Mixed reads, writes and watches", workloads.mixed, "per_second", target_ratio_min=0.8
-        ),
+        "secure-failover": _compare("Write outage, leader killed", workloads.failover, "outage_ms"),
+        "secure-put": _compare("Puts, 256 in flight", workloads.puts),
+        "secure-get": _compare("Gets, 256 in flight", workloads.gets),
+        "secure-txn": _compare("Transactions, 64 in flight", workloads.transactions),
+        "secure-mixed": _compare("Mixed reads, writes and watches", workloads.mixed),
     },
 )

@@ -37,8 +37,7 @@ def _measure_file_sizes(harness: Harness) -> Json:
     """Overwrite a small key space many times, compact it, and measure the files."""
     settings, cluster = harness.settings, harness.start_cluster()
     passes = settings.large_key_count // settings.keys
-    for _ in range(passes):
-        harness.write_keys(cluster, settings.keys)
+    harness.write_keys(cluster, settings.keys, times=passes)
     harness.show_progress("compacting and vacuuming")
     # A physical compaction waits only for the node that receives the request, so send one to each node.
     for endpoint in cluster.endpoints_leader_first():
@@ -55,7 +54,6 @@ def _measure_file_sizes(harness: Harness) -> Json:
     return {
         "puts": passes * settings.keys,
         "keys": settings.keys,
-        "live_bytes": settings.keys * settings.value_bytes,
         "log_bytes": _read_sizes(cluster, "acceptor.db"),
         "state_bytes": _read_sizes(cluster, "state.db"),
     }
@@ -67,11 +65,10 @@ def _read_sizes(cluster: Cluster, database: str) -> dict[str, int]:
 
 
 def _summarize_file_sizes(data: Json) -> Iterator[Row]:
-    state_limit_mb = 4 * data["live_bytes"] / MB + 16  # the target: four times the live values, plus a fixed overhead
-    for database, field, limit_mb in (("acceptor.db", "log_bytes", 64), ("state.db", "state_bytes", state_limit_mb)):
+    for database, field in (("acceptor.db", "log_bytes"), ("state.db", "state_bytes")):
         size_mb = max(data[field].values()) / MB
         label = f"`{database}` after {data['puts']:,} puts to {data['keys']:,} keys and compaction"
-        yield Row(label, f"{size_mb:.1f} MB", target=f"≤ {limit_mb:.0f} MB", meets_target=size_mb <= limit_mb)
+        yield Row(label, f"{size_mb:.1f} MB")
 
 
 @contextmanager
@@ -125,7 +122,7 @@ def _measure_catch_up(harness: Harness) -> Json:
 
 def _summarize_catch_up(data: Json) -> Iterator[Row]:
     label = f"Catch-up of a follower that is {data['lag_bytes'] / MB:,.0f} MB behind"
-    yield Row(label, f"{data['catch_up_s']:.1f} s", target="≤ 60 s", meets_target=data["catch_up_s"] <= 60)
+    yield Row(label, f"{data['catch_up_s']:.1f} s")
     yield compare_put_p99("the catch-up", data)
 
 
@@ -143,12 +140,7 @@ def _measure_scrub(harness: Harness) -> Json:
 
 def _summarize_scrub(data: Json) -> Iterator[Row]:
     percent = max(data["scrubbing_percent"][node] - idle for node, idle in data["idle_percent"].items())
-    yield Row(
-        f"CPU usage of scrubbing {data['keys']:,} keys",
-        f"{percent:.1f}% of a core",
-        target="≤ 2%",
-        meets_target=percent <= 2,
-    )
+    yield Row(f"CPU usage of scrubbing {data['keys']:,} keys", f"{percent:.1f}% of a core")
 
 
 def _measure_high_water(harness: Harness) -> Json:
@@ -169,7 +161,7 @@ def _measure_high_water(harness: Harness) -> Json:
 
 def _summarize_high_water(data: Json) -> Iterator[Row]:
     label = "Puts with vs without log rollback detection"
-    yield compare_rounds(label, data["with"], data["without"], target_ratio_min=0.9)
+    yield compare_rounds(label, data["with"], data["without"])
 
 
 def _measure_stamps(harness: Harness) -> Json:
@@ -205,9 +197,9 @@ def _measure_stamps(harness: Harness) -> Json:
 
 def _summarize_stamps(data: Json) -> Iterator[Row]:
     size, lookup_ms = data["stamp_bytes"] / data["revisions"], data["lookup_ms"]
-    yield Row("Size of a change's time and author", f"{size:.1f} bytes", target="≤ 16 bytes", meets_target=size <= 16)
+    yield Row("Size of a change's time and author", f"{size:.1f} bytes")
     label = f"Finding the revision for a time among {data['revisions']:,}"
-    yield Row(label, f"{lookup_ms:.2f} ms", target="≤ 10 ms", meets_target=lookup_ms <= 10)
+    yield Row(label, f"{lookup_ms:.2f} ms")
 
 
 SUITE: Final = Suite(

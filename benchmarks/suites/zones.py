@@ -28,12 +28,12 @@ def _compare_rate(kind: str, connections: int, delays: Json) -> Benchmark:
     )
 
 
-def _compare_gets_beside_puts(delays: Json, target_ratio_min: float | None = None) -> Benchmark:
+def _compare_gets_beside_puts(delays: Json) -> Benchmark:
     workload = partial(workloads.gets_beside_puts, readers=3, writers=12)
 
     def summarize(data: Json) -> Iterator[Row]:
         label = "Gets from 3 connections, beside puts from 12"
-        yield compare_rounds(label, data["kvstore"], data["etcd"], target_ratio_min=target_ratio_min)
+        yield compare_rounds(label, data["kvstore"], data["etcd"])
         ours, theirs = ([result["puts"] for result in data[store]] for store in ("kvstore", "etcd"))
         yield compare_rounds("Those puts", ours, theirs)
 
@@ -52,8 +52,8 @@ SUITE: Final = Suite(
     # Consecutive benchmarks with equal delays share their clusters.
     {
         **_sweep("zones", _ZONES),
-        "zones-beside": _compare_gets_beside_puts(_ZONES, target_ratio_min=2.2),
-        "sync-4ms-beside": _compare_gets_beside_puts(_SLOW_DISKS, target_ratio_min=4),
+        "zones-beside": _compare_gets_beside_puts(_ZONES),
+        "sync-4ms-beside": _compare_gets_beside_puts(_SLOW_DISKS),
         **_sweep("control", _CONTROL),
         "control-beside": _compare_gets_beside_puts(_CONTROL),
     },

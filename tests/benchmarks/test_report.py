@@ -4,6 +4,7 @@ import re
 import shutil
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -15,13 +16,18 @@ from benchmarks.settings import Settings
 from benchmarks.suites import connections, keys, scaling
 
 
-def test_targets_apply_to_the_ratio_of_medians() -> None:
-    samples, baseline = [20, 30, 90], [10, 10, 20]
-    arguments = ("Puts", samples, baseline, "/s")
-    # The parentheses hold the lowest and highest ratio of a sample to its baseline value.
-    assert compare_samples(*arguments).value == "30.0/s vs 10.0/s: 3.00× (2.00–4.50)"
-    assert [compare_samples(*arguments, target_ratio_min=target).meets_target for target in (3, 3.1)] == [True, False]
-    assert [compare_samples(*arguments, target_ratio_max=target).meets_target for target in (3, 2.9)] == [True, False]
+def result(ours: list[float], theirs: list[float], processor: str = "Xeon") -> dict[str, Any]:
+    """Return a saved comparison with these rates in its rounds. Its latencies in ms are a 100th and a 10th of them."""
+    data = {
+        store: [{"per_second": rate, "p50_ms": rate / 100, "p99_ms": rate / 10} for rate in rates]
+        for store, rates in (("kvstore", ours), ("etcd", theirs))
+    }
+    machine = {"processor": processor, "cores": 2}
+    return {"measured_at": "2026-01-02T03:04:05", "machine": machine, "versions": {"etcd": "3.5.1"}, "data": data}
+
+
+def test_comparison_has_the_ratio_of_medians_and_the_range_of_the_rounds() -> None:
+    assert compare_samples("Puts", [20, 30, 90], [10, 10, 20], "/s").value == "30.0/s vs 10.0/s: 3.00× (2.00–4.50)"
 
 
 def test_higher_rates_and_lower_times_are_better() -> None:
@@ -42,6 +48,38 @@ def test_readme_matches_the_saved_results() -> None:
     assert report.render_readme(empty_readme, report.load_results()) == readme, "run `make bench ARGS=render`"
 
 
+def test_figures_to_plan_with_are_rounded_medians() -> None:
+    results = {"puts-12": result([900, 12_345, 20_000], [1, 1, 1]), "zones-puts-12": result([456], [1])}
+
+    page = report.render_page(report.PAGE.read_text(encoding="utf-8"), results)
+
+    assert "| Puts from 12 connections | 12,000/s | 120 ms; 1,200 ms | 460/s | 4.6 ms; 46 ms |" in page
+
+
+def test_etcd_is_recommended_only_where_it_is_faster() -> None:
+    results = {"puts-1": result([100], [200]), "large-put": result([300], [200])}
+
+    page = report.render_page(report.PAGE.read_text(encoding="utf-8"), results)
+
+    assert "| Puts from 1 connection | 100/s | 200/s |" in page
+    assert "| Puts of 100 kB | 300/s | 200/s |" not in page
+
+
+def test_table_says_which_results_come_from_another_processor() -> None:
+    results = {"puts-1": result([1], [1], "EPYC"), "puts-3": result([1], [1]), "gets-1": result([1], [1])}
+
+    usual, _, exception = report.format_table(connections.SUITE, results).splitlines()[-1].partition("puts-1")
+
+    assert re.findall("Xeon|EPYC", usual) == ["Xeon"]
+    assert re.findall("Xeon|EPYC", exception) == ["EPYC"]
+
+
+def test_processor_is_named_with_its_model() -> None:
+    cpuinfo = "processor\t: 0\ncpu family\t: 25\nmodel\t\t: 1\nmodel name\t: AMD EPYC\nstepping\t: 1\n"
+    assert report.name_processor(cpuinfo) == "AMD EPYC, family 25 model 1"
+    assert report.name_processor("processor\t: 0\nCPU part\t: 0xd0c\n") == "unknown processor"
+
+
 def test_page_without_markers_is_rejected() -> None:
     """The markers are the HTML comments between which each generated table is inserted."""
     with pytest.raises(BenchmarkError, match="exactly one"):
@@ -55,14 +93,14 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(report, "draw_charts", lambda *_: None)
     fake = Benchmark(
         measure=lambda harness: {"n": harness.settings.rounds},
-        summarize=lambda data: [Row("Fake", str(data["n"]), target="9", meets_target=False)],
+        summarize=lambda data: [Row("Fake", str(data["n"]))],
     )
     monkeypatch.setitem(scaling.SUITE.benchmarks, "idle", fake)
 
     assert CliRunner().invoke(main, "scaling --only=idle --quick").exit_code == 0
     assert report.load_results() == {}
     assert CliRunner().invoke(main, "scaling --only=idle --rounds=7").exit_code == 0
-    assert "| Fake | 7 | 9, **missed** |" in report.PAGE.read_text(encoding="utf-8")
+    assert "| Fake | 7 |" in report.PAGE.read_text(encoding="utf-8")
 
 
 def test_patterns_select_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,7 +114,7 @@ def test_patterns_select_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert set(re.findall(r"ran (\S+)\.", result.output)) == {"puts-48", "gets-48", "txns-48", "gets-1"}
 
 
-def test_baseline_gets_a_column_and_targets_stay_relative_to_etcd(tmp_path: Path) -> None:
+def test_baseline_gets_a_column_and_results_stay_relative_to_etcd(tmp_path: Path) -> None:
     sizes = {"kvstore": 100e6, "etcd": 400e6, "baseline": 50e6}
     restarts = {store: [{"restart_ms": ms}] for store, ms in (("kvstore", 30), ("etcd", 10), ("baseline", 60))}
     run = report.describe_run(Settings(baseline=str(tmp_path / "kv-server")), ["etcd"])
@@ -84,8 +122,8 @@ def test_baseline_gets_a_column_and_targets_stay_relative_to_etcd(tmp_path: Path
 
     table = report.format_table(keys.SUITE, {"footprint": run | {"data": data}})
 
-    assert "| 100 MB vs 400 MB: 0.25× | ≤ 0.4× | 2.00× |" in table
-    assert "| 30.0 ms vs 10.0 ms: 3.00× | ≤ 1×, **missed** | 0.50× |" in table
+    assert "| 100 MB vs 400 MB: 0.25× | 2.00× |" in table
+    assert "| 30.0 ms vs 10.0 ms: 3.00× | 0.50× |" in table
     assert str(tmp_path) not in str(run), "a saved result must not hold a local path"
 
 
@@ -93,7 +131,7 @@ def test_baseline_that_ran_separately_shows_its_own_result(tmp_path: Path) -> No
     run = report.describe_run(Settings(baseline=str(tmp_path / "kv-server")), [])
     result = run | {"data": {"percent": {"1": 2}}, "baseline_data": {"percent": {"1": 4}}}
 
-    assert "| 2.0% of a core | ≤ 3% | was 4.0% of a core |" in report.format_table(scaling.SUITE, {"idle": result})
+    assert "| 2.0% of a core | was 4.0% of a core |" in report.format_table(scaling.SUITE, {"idle": result})
 
 
 @pytest.mark.slow
@@ -145,10 +183,11 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
 
 
 def test_readme_says_what_the_delays_cost_each_store() -> None:
-    def result(ours: float, theirs: float) -> dict[str, object]:
-        return {"data": {"kvstore": [{"per_second": ours}], "etcd": [{"per_second": theirs}]}}
-
-    results = {"puts-1": result(100, 200), "control-puts-1": result(90, 160), "zones-puts-1": result(60, 50)}
+    results = {
+        "puts-1": result([100], [200]),
+        "control-puts-1": result([90], [160]),
+        "zones-puts-1": result([60], [50]),
+    }
 
     readme = report.render_readme(report.README.read_text(encoding="utf-8"), results)
 

@@ -5,8 +5,8 @@ forbidden one never enters the log. Ranges and read-only transactions bypass the
 index, unless they are serializable, and then read the local state with `KvService.read`, or with `KvService.get_all` if
 they name single keys without options.
 
-A task, a deadline and a wake-up per call would cost more than a small request. The gRPC server therefore passes cheap,
-permitted calls that arrive together to `write_batch` or `get_batch`. Each has its own outcome, unlike in a transaction.
+A task, a deadline and a wake-up per call would cost more than a small request. The gRPC server therefore passes cheap
+calls that arrive together to `write_batch` or `get_batch`. Each has its own outcome, unlike in a transaction.
 """
 
 import asyncio
@@ -191,7 +191,7 @@ class KvService(Service):
                 yield result.SerializeToString()
 
     async def get_batch(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
-        """Read all keys after waiting once for the local state to reach the leader's read index."""
+        """Wait once for the local state to reach the leader's read index, and then authorize and read each key."""
         await self.wait_for_read_index(context)
         if context.account.scheduler.is_under_pressure:
             await self.wait_to_get(gets[0].key, context)

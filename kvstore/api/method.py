@@ -138,10 +138,14 @@ class BatchHandler:
     Attributes:
         accepts: Selects the eligible requests among the permitted ones. All others go to the ordinary handler.
         handle: Executes eligible requests. A raised `ApiError` applies to all of them.
+        takes_forbidden: Whether both may also be given the forbidden requests of a user who is logged in, which saves a
+            check per request. `accepts` must then look at no stored data, and `handle` must catch up with the leader
+            and authorize each request before it does anything else for it.
     """
 
     accepts: Callable[[Any], bool]
     handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
+    takes_forbidden: bool = False
 
 
 class Authenticator(Protocol):
@@ -153,8 +157,8 @@ class Authenticator(Protocol):
     async def authenticate(self, method: "Method", context: Context) -> None:
         """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
 
-    def permission_check(self, context: Context) -> Callable[[Any], bool | None] | None:
-        """Return a test of whether the local state permits a request, or None if it permits the caller everything."""
+    def permission_check(self, handler: BatchHandler, context: Context) -> Callable[[Any], bool | None] | None:
+        """Return a test of whether the local state permits a request, or None if `handler` may be given any."""
 
 
 @dataclass(frozen=True, slots=True)

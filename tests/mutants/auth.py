@@ -7,6 +7,7 @@ A *put batch* is one log entry with several independent puts.
 
 from typing import Final
 
+from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
 from kvstore.api.frontend.batches import Batch
@@ -73,6 +74,11 @@ MUTANTS: Final = (
         "denies a write of a session on stale permissions",
         Edit(SessionStream._submit_writes, "await self._catch_up()", "pass"),
         test="tests/api/auth/test_stale_permissions.py::test_node_catches_up_before_it_denies_a_pipelined_request[put]",
+    ),
+    Mutant(
+        "does not audit a forbidden get of a batch if the client hangs up",
+        Edit(AuthInterceptor._call_batch, "method.batch_handler.takes_forbidden and", "False and"),
+        test="tests/api/auth/test_authorization.py::test_forbidden_gets_of_an_unanswered_batch_are_audited[hang-up]",
     ),
     Mutant(
         "does not audit a denial if the client hangs up",

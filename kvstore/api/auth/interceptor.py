@@ -25,7 +25,7 @@ from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
-from kvstore.api.method import BatchResponses, Context, Method, Policy
+from kvstore.api.method import BatchHandler, BatchResponses, Context, Method, Policy
 from kvstore.callers import Account, drop_tracebacks
 from kvstore.state.auth import (
     ACCESS_DENIED_MESSAGES,
@@ -87,15 +87,15 @@ class AuthInterceptor(Service):
             raise
         self._log_in(context)
 
-    def permission_check(self, context: Context) -> Callable[[Any], bool | None] | None:
-        """Return a test of whether the local state permits a request, or None if it permits the caller everything."""
+    def permission_check(self, handler: BatchHandler, context: Context) -> Callable[[Any], bool | None] | None:
+        """Return a test of whether the local state permits a request, or None if `handler` may be given any."""
         auth = self._backend.store.auth
         if not auth.is_enabled:
             return None
         with suppress(AccessDenied):
             if not context.credential:
                 self._identify(Policy.USER, find_token(context), context)
-            if auth.permissions(context.credential).is_root:
+            if auth.permissions(context.credential).is_root or handler.takes_forbidden:
                 return None
         return partial(auth.permits, context.credential)
 
@@ -132,7 +132,13 @@ class AuthInterceptor(Service):
             await self._enforce_policy(method.policy, context)
             await self._check_leader_and_cluster_id(context)
             responses = await method.batch_handler.handle(requests, context)
-        except ApiError as error:
+        except BaseException as error:
+            if method.batch_handler.takes_forbidden and not _is_denial(error):  # such as a client that hangs up
+                for index, request in enumerate(requests):
+                    if self._backend.store.auth.permits(context.credential, request) is False:
+                        self._record_in_batch(method, context, PermissionDenied.message, request, index)
+            if not isinstance(error, ApiError):
+                raise
             drop_tracebacks(error)
             responses = iter([error] * len(requests))
 
@@ -140,11 +146,14 @@ class AuthInterceptor(Service):
             for index, response in enumerate(responses):
                 # Successful responses are already serialized.
                 if type(response) is not bytes and _is_denial(response):
-                    caller = context.callers[index] if context.callers else context.caller
-                    self._record(method, replace(context, caller=caller), _outcome(response), requests[index])
+                    self._record_in_batch(method, context, _outcome(response), requests[index], index)
                 yield response
 
         return audited() if self._backend.store.auth.is_enabled else responses
+
+    def _record_in_batch(self, method: Method, context: Context, outcome: str, request: Message, index: int) -> None:
+        caller = context.callers[index] if context.callers else context.caller
+        self._record(method, replace(context, caller=caller), outcome, request)
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None

@@ -155,8 +155,8 @@ class Batch:
         self._calls.clear()
         # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
         plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(self._method.request_class.DESCRIPTOR) else -1
-        authenticator = self._method.authenticator if self._method.batch_handler is not None else None
-        permits = None if authenticator is None else authenticator.permission_check(self._context)
+        authenticator, handler = self._method.authenticator, self._method.batch_handler
+        permits = authenticator.permission_check(handler, self._context) if authenticator and handler else None
         postponed: dict[Account, Batch] = {}
         remaining = iter(arrived)
         for call in remaining:

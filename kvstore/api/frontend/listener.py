@@ -19,6 +19,7 @@ from kvstore.api.frontend.gateway import HttpConnection, Probes
 from kvstore.api.frontend.grpc_connection import GrpcConnection
 from kvstore.api.frontend.health import HealthService
 from kvstore.api.frontend.reflection import reflection_method
+from kvstore.api.method import BatchHandler
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
 from kvstore.net import Listener, Spawn, connection_limits
@@ -172,7 +173,7 @@ class _Refusal(NamedTuple):
     async def authenticate(self, method: Method, context: Context) -> None:
         self.reject(method, context)
 
-    def permission_check(self, context: Context) -> None:
+    def permission_check(self, handler: BatchHandler, context: Context) -> None:
         pass
 
 

@@ -13,11 +13,12 @@ from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, MemberListRequest, Watch
 from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.api import ApiError, Caller, Context
+from kvstore.api.auth.audit import AuditLog
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
 from tests.state.helpers import get, op, put, txn
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 # Each revocation is a log entry that takes away alice's access to a/, paired with the error that she then gets.
 each_revocation = pytest.mark.parametrize(("revocation", "error"), REVOCATIONS.values(), ids=REVOCATIONS)
@@ -67,6 +68,33 @@ async def test_batched_calls_are_checked_one_by_one():
             for user, outcomes in expected.items():
                 responses = await handle(requests, node.context(user))
                 assert [getattr(response, "message", "ok") for response in responses] == outcomes
+
+
+@pytest.mark.parametrize("ending", ["hang-up", "deadline", "revoked login"])
+async def test_forbidden_gets_of_an_unanswered_batch_are_audited(monkeypatch, ending):
+    records = []
+    async with secured_node() as node:
+        monkeypatch.setattr(
+            AuditLog, "record", lambda _log, _event, get, **of: records.append((get.key, of["address"]))
+        )
+        context = node.context("alice")
+        context.callers = [Caller(f"host:{port}") for port in (1, 2, 3)]
+        context.timeout_s = 0.01 if ending == "deadline" else WAIT_S
+        node.lose_quorum()
+        if ending == "revoked login":
+            node.unapplied_entries.append(auth_entry(user_delete={"name": "alice"}))
+            node.regain_quorum()
+        gets = [get(b"a/1"), get(b"b/1"), get(b"b/2")]
+        batch = asyncio.create_task(node.methods["Range"].batch_handler.handle(gets, context))
+        if ending == "hang-up":
+            await node.has_blocked_calls.wait()
+            batch.cancel()
+            await asyncio.wait([batch])
+        else:
+            assert all(isinstance(response, ApiError) for response in list(await batch))
+
+    also_denied = [(b"a/1", "host:1")] if ending == "revoked login" else []
+    assert records == [*also_denied, (b"b/1", "host:2"), (b"b/2", "host:3")]
 
 
 async def test_certificate_identifies_a_user_unless_there_is_a_token():

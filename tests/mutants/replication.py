@@ -53,6 +53,11 @@ MUTANTS: Final = (
         test="tests/state/test_resumable.py::test_a_half_applied_command_is_never_committed",
     ),
     Mutant(
+        "frees space for a client in the middle of a slot",
+        Edit(Store._may_free_space, "self.phase in WRITABLE_PHASES", "self.phase is not Phase.CHECKPOINTING"),
+        test="tests/server/test_store_phases.py::test_node_survives[in_slot-defragment]",
+    ),
+    Mutant(
         "reads the writes of a suspended command",
         Edit(Store._scan, "current_revision=self.revision", "current_revision=None"),
         test="tests/state/test_resumable.py::test_readers_never_see_a_half_applied_command[delete]",

@@ -11,7 +11,7 @@ from typing import Final
 from kvstore.api.base import Service
 from kvstore.api.session import SessionService
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.restore import bump_revision_after_restore
+from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
 from tests.mutants.mutant import Edit, Mutant
 
 _OWNERSHIP: Final = "tests/api/session/test_ownership.py"
@@ -43,5 +43,10 @@ MUTANTS: Final = (
         "leaves history readable after a restore",
         Edit(Keyspace.bump_revision_to, "self.compacted_revision = revision", "pass"),
         test="tests/state/test_restore.py::test_restore_keeps_keys_and_drops_history_and_tokens",
+    ),
+    Mutant(
+        "restores the unlogged records of the old cluster",
+        Edit(prepare_for_restore, "UNLOGGED_ROWS_GLOB, ", ""),
+        test="tests/state/test_restore.py::test_unlogged_records_of_the_old_node_are_dropped",
     ),
 )

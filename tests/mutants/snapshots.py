@@ -5,7 +5,7 @@ from typing import Final
 from kvstore.peers.bootstrap.join import ClusterContact
 from kvstore.peers.snapshot.install import SnapshotFetcher
 from kvstore.peers.snapshot.send import SnapshotSender
-from kvstore.peers.snapshot.stream import SnapshotWriter
+from kvstore.peers.snapshot.stream import SnapshotWriter, _copy_tables
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
@@ -78,5 +78,15 @@ MUTANTS: Final = (
         "asks only the members that it knew for its first snapshot",
         Edit(ClusterContact.refresh_membership, "*await self._find_seeds()", ""),
         test=f"{_SCENARIOS}::test_joiner_finishes_after_every_member_that_it_knew_was_replaced[--join]",
+    ),
+    Mutant(
+        "sends its unlogged records in a snapshot",
+        Edit(_copy_tables, "NOT GLOB '{UNLOGGED_ROWS_GLOB}'", "NOT GLOB ''"),
+        test="tests/peers/snapshot/test_stream.py::test_unlogged_records_stay_with_the_sender",
+    ),
+    Mutant(
+        "begins a snapshot in the middle of a slot",
+        Edit(SnapshotSender.stream, "store.phase is not Phase.IN_SLOT", "True"),
+        test="tests/server/test_store_phases.py::test_node_survives[in_slot-back_up]",
     ),
 )

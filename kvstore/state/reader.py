@@ -12,31 +12,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
-from kvproto.etcd.rpc_pb2 import (
-    RangeRequest,
-    RangeResponse,
-    TxnRequest,
-    TxnResponse,
-)
+from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse, TxnRequest, TxnResponse
 
 from kvstore.state.alarms import Alarms, AlarmTable
 from kvstore.state.auth import Auth
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.connection import Database
-from kvstore.state.database.schema import (
-    BUMPED_TO_ROW,
-    GC_RESUME_ROW,
-    installed_snapshot_end,
-    read_progress,
-)
+from kvstore.state.database.schema import BUMPED_TO_ROW, GC_RESUME_ROW, installed_snapshot_end, read_progress
 from kvstore.state.database.tables import CONFIGURATIONS, read_meta_value
-from kvstore.state.errors import (
-    KeyNotProvided,
-    LimitExceeded,
-    ReadInterruptedBySnapshot,
-    RequestRejected,
-    StateCorrupt,
-)
+from kvstore.state.errors import KeyNotProvided, LimitExceeded, ReadInterruptedBySnapshot, RequestRejected, StateCorrupt
 from kvstore.state.leases import LeaseClock, Leases, LeaseTable
 from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberTable

@@ -36,10 +36,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from kvproto.command_pb2 import AuthCommand, CommandBatch
-from kvproto.etcd.rpc_pb2 import (
-    AlarmRequest,
-    KeyValue,
-)
+from kvproto.etcd.rpc_pb2 import AlarmRequest, KeyValue
 
 from kvstore.state.apply import Executor
 from kvstore.state.auth import INTERNAL_CREDENTIAL
@@ -54,10 +51,7 @@ from kvstore.state.database.schema import (
     write_progress,
 )
 from kvstore.state.database.tables import CONFIGURATIONS, META, delete_meta_value
-from kvstore.state.errors import (
-    UnknownCommand,
-    translate_open_error,
-)
+from kvstore.state.errors import UnknownCommand, translate_open_error
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberSet
 from kvstore.state.mvcc.garbage_collection import ScatteredWrites

@@ -24,8 +24,8 @@ from kvstore.server.storage import Storage
 from kvstore.server.supervisor import Supervisor, cancel_and_wait
 from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ROOT
+from kvstore.state.reader import StoreReader
 from kvstore.state.restore import describe_restored_backup
-from kvstore.state.store import Store
 from kvstore.system.platform import boot_id, monotonic_clock
 from kvstore.system.release import RELEASE
 from kvstore.system.threads import run_in_own_thread
@@ -157,7 +157,7 @@ def _has_name_allowlist(config: ServerConfig) -> bool:
     return bool(config.peer_tls and (config.peer_tls.allowed_cns or config.peer_tls.allowed_hostnames))
 
 
-def _is_unprivileged_user(config: ServerConfig, store: Store, common_name: str) -> bool:
+def _is_unprivileged_user(config: ServerConfig, store: StoreReader, common_name: str) -> bool:
     """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
     tls, user = config.client_tls, store.auth.users.get(common_name)
     return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)

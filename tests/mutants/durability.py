@@ -177,7 +177,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "treats a checkpoint as durable when it starts",
-        Edit(Store.begin_checkpoint, "return self._", "self.durable_end = self.applied_end; return self._"),
+        Edit(
+            Store.begin_checkpoint,
+            "phase = self._phase_after(Event.BEGIN_CHECKPOINT)",
+            "durable_end = self.applied_end",
+        ),
+        Edit(Store.end_checkpoint, "self.phase = self._phase_after(Event.END_CHECKPOINT)", "pass"),
         test="tests/sim/test_slow_disks.py::test_log_outlasts_a_checkpoint_that_has_not_ended",
     ),
     # Slow disks

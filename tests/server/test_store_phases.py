@@ -15,7 +15,7 @@ from kvstore.state.store import WRITABLE_PHASES, Phase, StoreMaintainer
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import until
 
-pytestmark = pytest.mark.kv_cluster(nodes=1)
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
 
 
 @asynccontextmanager
@@ -90,7 +90,7 @@ async def test_node_survives(
     action: Callable[[VirtualCluster, pytest.MonkeyPatch], Awaitable[None]],
 ) -> None:
     cluster, client = virtual_cluster, virtual_cluster.client()
-    server, store = cluster.server(1), cluster.node(1).store
+    store = cluster.node(1).store
     store.pause_garbage_collection(cluster, size_bytes_max=1 << 30)
     for value in ("old", "new"):
         await client.put("key", value)
@@ -101,6 +101,5 @@ async def test_node_survives(
         acting = asyncio.ensure_future(action(cluster, monkeypatch))
         await asyncio.sleep(2.5 if action is suspect_a_stuck_reader else 0.3)  # that takes two periodic checks
     await acting
-    assert not server.failure.done()
-    await cluster.restart(1)
+    await cluster.restart(1)  # raises if the node has failed
     assert (await client.get("key")).value == b"new"

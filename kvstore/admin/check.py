@@ -1,4 +1,4 @@
-"""Read-only verification of a data directory, for `kv-admin check`.
+"""Read-only verification of a data directory or a backup, for `kv-admin check`.
 
 The log is verified on a copy, because SQLite would checkpoint the original, and so change a corrupt one. A copy taken
 during a checkpoint can be inconsistent, so a failed verification is retried while the node is running.
@@ -26,8 +26,13 @@ from kvstore.acceptor_log.opening import (
     verify_identity_against_mark,
     verify_log,
 )
+from kvstore.acceptor_log.records import decode_value
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
-from kvstore.admin.errors import AdminError, require_file
+from kvstore.admin.errors import AdminError, UnusableBackup, require_file
+from kvstore.admin.restore import restore
+from kvstore.before_1_0 import queue_steps
+from kvstore.paxos.types import Payload
+from kvstore.state.apply import decode_batch
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -47,6 +52,42 @@ class CheckResult:
     name: str
     ok: bool
     detail: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupStatus(CheckResult):
+    """What an intact backup holds. `hash` begins the state hash, as `check_state` reports it for a node."""
+
+    revision: int
+    keys: int
+    size_bytes: int  # of the file
+    hash: str
+
+
+def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _bytes: None) -> BackupStatus:
+    """Verify a backup by restoring it into a temporary directory, so that it passes only if `restore` accepts it.
+
+    Args:
+        progress: Called with the size in bytes of each chunk that is read.
+
+    Raises:
+        UnusableBackup: If the file is missing, damaged or not a backup.
+        AdminError: If there is no verdict: the file is unreadable, $TMPDIR is full, or it needs a newer release.
+    """
+    if not backup.exists():
+        raise UnusableBackup(f"{backup} does not exist")
+    with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
+        summary = restore(backup, Path(scratch) / "trial", bump_revision=0, progress=progress)
+    size_bytes, state_hash = backup.stat().st_size, summary.state_hash.hex()[:16]
+    return BackupStatus(
+        name="backup",
+        ok=True,
+        detail=f"revision {summary.revision}, {summary.keys} keys, {size_bytes} bytes, hash {state_hash}",
+        revision=summary.revision,
+        keys=summary.keys,
+        size_bytes=size_bytes,
+        hash=state_hash,
+    )
 
 
 @contextmanager
@@ -92,10 +133,11 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, LogM
 
 
 def check_log(data_dir: Path) -> CheckResult:
-    """Verify the acceptor log's checksums, hash chain and high-water mark."""
+    """Verify the acceptor log's checksums, hash chain and high-water mark, and that this release can replay it."""
     try:
         with open_verified_log(data_dir) as (connection, meta):
             count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
+            _refuse_queue_steps(connection, meta, data_dir / "state.db")
     except (AdminError, StorageError) as error:
         return CheckResult(name="acceptor log", ok=False, detail=str(error))
     identity = meta.identity
@@ -147,6 +189,20 @@ def check_state(
         f"hash {counters.state_hash[:16]}: all rows verified"
     )
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
+
+
+def _refuse_queue_steps(log: sqlite3.Connection, meta: LogMetadata, state_db: Path) -> None:
+    """Raise `AdminError` if a slot that is still to be applied would keep the node from starting."""
+    try:
+        with closing(open_state_read_only(state_db)) as state:
+            first_slot = max(read_progress(state).applied_end, meta.truncated_prefix.first_slot)
+    except (sqlite3.Error, UnicodeDecodeError, StateUnusable):
+        return  # `check_state` reports it
+    query = "SELECT slot, value FROM records WHERE slot >= ? AND sequence > ? ORDER BY sequence"
+    last_values = dict(log.execute(query, (first_slot, meta.truncated_prefix.sequence)))
+    for slot, encoded in sorted(last_values.items()):
+        if isinstance(value := decode_value(encoded), Payload) and queue_steps.any_step_in([decode_batch(value.data)]):
+            raise AdminError(queue_steps.refusal(slot))
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | StorageError:

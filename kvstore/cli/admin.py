@@ -10,7 +10,7 @@ import signal
 import sqlite3
 import ssl
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -36,9 +36,9 @@ from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin import urls
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
-from kvstore.admin.check import check_log, check_state, copy_and_verify_log
+from kvstore.admin.check import CheckResult, check_backup, check_log, check_state, copy_and_verify_log
 from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, examine
-from kvstore.admin.errors import AdminError, require_file
+from kvstore.admin.errors import AdminError, UnusableBackup, require_file
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
 from kvstore.admin.ownership import keeping_owner
@@ -111,27 +111,45 @@ def cli() -> None:
 cli.add_command(certs)
 
 
-@cli.command(epilog="\b\nExample:\n  kv-admin check kv-data/1")
-@_directory
+@cli.command(epilog="\b\nExamples:\n  kv-admin check backup.db\n  kv-admin check kv-data/1")
+@click.argument("source")
 @_output
 @click.pass_context
-def check(ctx: click.Context, *, directory: Path, output: str) -> None:
-    """Verify the acceptor log and the state database in DIR.
+def check(ctx: click.Context, *, source: str, output: str) -> None:
+    """Verify a backup or a data directory, without changing it.
 
-    The check is read-only, and the node may be running. The exit status is 1 if a check fails.
+    SOURCE is a node's data directory, or a backup: a file, a URL such as s3://bucket/name, or - for standard input.
+    The node may be running. A backup is restored into $TMPDIR for a trial, which needs room for it, and its revision,
+    number of keys, size and hash are printed. For an archive, use `kv-admin spans --verify`.
+
+    The exit status is 1 if a check fails, and 3 if it cannot be made.
     """
-    with _progress() as progress:
-        task = progress.add_task(f"verifying {escape(str(directory))}", total=None)
-        results = [
-            check_log(directory),
-            *check_state(directory, progress=lambda done, steps: progress.update(task, completed=done, total=steps)),
-        ]
+    is_directory = is_local(source) and Path(source).is_dir()
+    results = _check_directory(Path(source)) if is_directory else [_check_backup(source)]
     if output == "json":
         click.echo(json.dumps([asdict(result) for result in results]))
     else:
         rows = [(result.name, "ok" if result.ok else "failed", result.detail) for result in results]
         _print_rows(("check", "result", "detail"), rows, output)
     ctx.exit(0 if all(result.ok for result in results) else ExitCode.NEGATIVE_RESULT)
+
+
+def _check_directory(directory: Path) -> list[CheckResult]:
+    refuse_older_format(directory)
+    with _progress() as progress:
+        task = progress.add_task(f"verifying {escape(str(directory))}", total=None)
+        return [
+            check_log(directory),
+            *check_state(directory, progress=lambda done, steps: progress.update(task, completed=done, total=steps)),
+        ]
+
+
+def _check_backup(source: str) -> CheckResult:
+    try:
+        with _activities() as progress, fetched(source, _warn, progress) as backup:
+            return check_backup(backup, progress=_reading(backup, progress))
+    except UnusableBackup as error:
+        return CheckResult(name="backup", ok=False, detail=str(error))
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379,db2:2379,db3:2379 --bundle report.json")
@@ -475,7 +493,7 @@ def restore_command(
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
         else:
             with fetched(source, _warn, progress) as backup:
-                summary = _restore_backup(backup, data_dir, progress, options)
+                summary = restore(backup, data_dir, progress=_reading(backup, progress), **options)
     if last is not None and not isinstance(to, int):
         click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
     if bump_revision is None:
@@ -494,15 +512,16 @@ def restore_command(
     )
 
 
-def _restore_backup(backup: Path, data_dir: Path, progress: urls.Progress, options: dict[str, Any]) -> RestoreSummary:
+def _reading(backup: Path, progress: urls.Progress) -> Callable[[int], None]:
+    """Return a function that takes the size of each chunk read from `backup`, and reports their sum."""
     done_bytes, total_bytes = 0, backup.stat().st_size if backup.exists() else None
 
     def advance(size_bytes: int) -> None:
         nonlocal done_bytes
         done_bytes += size_bytes
-        progress("copying the backup", done_bytes, total_bytes)
+        progress("reading the backup", done_bytes, total_bytes)
 
-    return restore(backup, data_dir, progress=advance, **options)
+    return advance
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin rebuild kv-data/2")

@@ -90,6 +90,7 @@ def test_mistake_is_a_usage_error(tmp_path, monkeypatch, program: str, arguments
         ("kv-cluster stop --data-dir five", "kv-cluster down --data-dir five"),
         ("kv-cluster stop 2", "kv-cluster kill 2"),
         ("kv-admin snapshot save db1:2379 backup.db", "kv-admin backup db1:2379 backup.db"),
+        ("kv-admin snapshot status backup.db", "kv-admin check backup.db"),
     ],
 )
 def test_name_from_another_tool_is_answered_with_the_command(typed: str, meant: str) -> None:

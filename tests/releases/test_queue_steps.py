@@ -17,6 +17,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import RequestOp, TxnRequest
 
 from kvstore.admin.archiver import Archiver
+from kvstore.admin.check import check_log, check_state
 from kvstore.admin.errors import AdminError
 from kvstore.admin.quorum_loss import salvage
 from kvstore.admin.urls import Location
@@ -46,6 +47,7 @@ def test_jobs_are_kept_as_keys(fixture, source, files, node):
     stops_early = (fixture, source) == (STEPS, "archive")
     if source == "data":
         (files / "data").rename(node.directory)
+        assert check_log(node.directory).ok, "steps that have been applied do no harm"
     else:
         restore(files / source, node, *["--to=12"] * stops_early)
     start(node)
@@ -68,8 +70,12 @@ def test_step_is_refused_in_any_branch(nesting):
 @with_steps
 def test_directory_with_a_step_still_to_apply_is_refused_with_advice(files, node):
     (files / "crashed").rename(node.directory)
+    log, *state = check_log(node.directory), *check_state(node.directory)
+    assert not log.ok
+    assert all(result.ok for result in state)
     node.start("--id=1", f"--peers=1={node.peer_address}")
-    assert "SIGTERM" in node.wait_exit(status=2)
+    assert "SIGTERM" in log.detail
+    assert log.detail in node.wait_exit(status=2)
     with pytest.raises(AdminError, match="SIGTERM"):
         salvage(node.directory, files / "salvaged.db")
 

@@ -18,6 +18,7 @@ _REPLACEMENTS: Final = {
     "members": ("member list",),
     "compact": ("compaction",),
     "snapshot save": ("backup",),
+    "snapshot status": ("check",),
     "snapshot restore": ("restore",),
     "start": ("restart", "up"),
     "stop": ("kill", "down"),

@@ -1,0 +1,135 @@
+"""`kv-admin check` passes an intact backup, fails every other file, and changes nothing."""
+
+import errno
+import json
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from kvproto.command_pb2 import CommandBatch, Entry
+
+from kvstore.admin.restore import write_backup
+from kvstore.cli.admin import cli
+from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
+from kvstore.system import platform
+from tests.state.helpers import put
+
+RELEASES = Path(__file__).parents[1] / "releases"
+
+
+def check(source: object, stdin: bytes | None = None) -> dict:
+    """Return the one result, having compared it with the exit status."""
+    run = CliRunner().invoke(cli, ["check", str(source), "-o", "json"], input=stdin, catch_exceptions=False)
+    (result,) = json.loads(run.output)
+    assert run.exit_code == (0 if result["ok"] else 1)
+    return result
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> Path:
+    """Save three keys at revision 6. The database that they came from is `state.db` in `tmp_path`."""
+    with closing(open_state(tmp_path / "state.db")) as connection:
+        store = Store(connection)
+        store.begin_applying()
+        store.apply(0, CommandBatch(entries=[Entry(put=put(b"key%d" % (i % 3), b"value%d" % i)) for i in range(5)]))
+        store.commit_to_sqlite()
+    (path := tmp_path / "backups" / "backup.db").parent.mkdir()
+    write_backup(tmp_path / "state.db", path)
+    return path
+
+
+def test_intact_backup_is_described_wherever_it_comes_from(backup: Path, tmp_path: Path) -> None:
+    result = check(backup)
+    assert (result["ok"], result["revision"], result["keys"]) == (True, 6, 3)
+    assert result["size_bytes"] == backup.stat().st_size
+    assert result == check(backup.as_uri()) == check("-", backup.read_bytes())
+    assert check(tmp_path / "state.db")["hash"] == result["hash"]
+    assert f"hash {result['hash']}:" in CliRunner().invoke(cli, ["check", str(tmp_path), "-o", "plain"]).output
+    assert result["detail"] in CliRunner().invoke(cli, ["check", str(backup)]).output
+
+
+@pytest.mark.parametrize("content", ["backups/backup.db", "state.db"])
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_nothing_is_written_beside_the_file_or_left_behind(backup, tmp_path, monkeypatch, content, is_whole) -> None:
+    backup.write_bytes((tmp_path / content).read_bytes()[: None if is_whole else 5000])
+    (scratch := tmp_path / "scratch").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(scratch))
+
+    def changed_at() -> list[int]:  # root ignores permissions, but even a file that is deleted again leaves this trace
+        return [path.stat().st_ctime_ns for path in (backup, backup.parent)]
+
+    backup.chmod(0o400)
+    before = changed_at()
+    assert check(backup)["ok"] == is_whole
+    assert changed_at() == before
+    assert not list(scratch.iterdir())
+
+
+def offsets_to_damage(intact: bytes, stride: int) -> Iterator[int]:
+    """Yield every offset in the headers, the summary and the digest, the ends of each part, and some in between."""
+    end = 0
+    for frame in FrameDecoder().feed(intact):
+        start, end = end, end + len(frame.header()) + len(frame.payload)
+        yield from range(start, end if frame.kind is FrameKind.SUMMARY else start + len(frame.header()) + 1)
+        yield end - 1
+    yield from range(len(intact) - 33, len(intact))
+    yield from range(0, len(intact), stride)
+
+
+@pytest.mark.parametrize(
+    "stride", [pytest.param(4093, marks=pytest.mark.slow), pytest.param(61, marks=pytest.mark.soak)]
+)
+def test_flipped_bit_or_truncation_fails(backup: Path, stride: int) -> None:
+    intact = backup.read_bytes()
+    for offset in sorted(set(offsets_to_damage(intact, stride))):
+        flipped = bytearray(intact)
+        flipped[offset] ^= 1 << offset % 8
+        for damaged in (flipped, intact[:offset]):
+            backup.write_bytes(damaged)
+            assert not check(backup)["ok"], (offset, len(damaged))
+
+
+def test_other_files_fail_with_the_reason(backup: Path, tmp_path: Path) -> None:
+    intact, database = backup.read_bytes(), (tmp_path / "state.db").read_bytes()
+    etcd_snapshot = bytes(16) + bytes.fromhex("edda0ced02000000") + bytes(32_000)  # bbolt's magic and version
+    for content, reason in [
+        (b"", "is empty"),
+        (b"<html>403 Forbidden</html>", "not a valid backup"),
+        (intact[: len(intact) // 2], "incomplete"),
+        (intact + b"\n", "SHA-256"),
+        (intact * 2, "SHA-256"),
+        (database.replace(b"value3", b"value9"), "not a valid backup"),
+        (etcd_snapshot, "import-etcd"),
+    ]:
+        backup.write_bytes(content)
+        for name, result in ((str(backup), check(backup)), ("standard input", check("-", content))):
+            assert not result["ok"]
+            assert result["detail"].startswith(name)
+            assert reason in result["detail"]
+    backup.unlink()
+    assert "does not exist" in check(backup)["detail"]
+
+
+def test_full_disk_is_not_blamed_on_the_backup(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(platform, "fsync", fail)
+    run = CliRunner().invoke(cli, ["check", str(backup)])
+    assert (run.exit_code, "No space" in run.output) == (3, True)
+
+
+@pytest.mark.parametrize("fixture", sorted(RELEASES.rglob("*.tar.xz")), ids=lambda path: path.name)
+def test_backup_of_an_earlier_release_matches_its_data_directory(fixture: Path, tmp_path: Path) -> None:
+    with tarfile.open(fixture) as tar:
+        for name in ("backup.db", "data/state.db"):
+            (tmp_path / Path(name).name).write_bytes(tar.extractfile(name).read())
+    saved, stopped = check(tmp_path / "backup.db"), check(tmp_path / "state.db")
+    assert saved["ok"]
+    assert (saved["revision"], saved["keys"]) == (stopped["revision"], stopped["keys"])

@@ -104,7 +104,6 @@ def restore(
     data_dir: Path,
     *,
     bump_revision: int | None = None,
-    mark_compacted: bool = False,
     progress: Callable[[int], None] = lambda _bytes: None,
     replay: Callable[[Store], None] | None = None,
 ) -> RestoreSummary:
@@ -114,7 +113,7 @@ def restore(
         data_dir: A missing or empty directory, or the root of an empty volume.
         bump_revision: Amount to add to the revision. If None, the new cluster uses the Unix time of its first start, in
             microseconds, as its revision. With a correct clock, that exceeds the old cluster's revisions.
-        mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
+            Unless it is 0, all history is marked compacted.
         progress: Called with the size in bytes of each copied chunk.
         replay: Applies later slots to the verified backup, and commits them.
 
@@ -148,7 +147,7 @@ def restore(
             summary = RestoreSummary(
                 revision=store.revision, keys=keys, sha256_prefix=sha256_prefix, state_hash=store.state_hash
             )
-            options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
+            options = _bump_revision(store, bump_revision)
             # Remove the data that belongs to the old cluster, such as its members.
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
             prepare_for_restore(
@@ -186,16 +185,15 @@ def _check_cluster_version(store: Store) -> None:
         )
 
 
-def _apply_revision_options(store: Store, bump_revision: int | None, *, mark_compacted: bool) -> str:
-    """Bump the revision if the operator gave an amount. Return the effective options as text."""
+def _bump_revision(store: Store, bump_revision: int | None) -> str:
+    """Bump the revision if the operator gave an amount. Return the option as text."""
     if bump_revision is None:
         return "with the default revision bump"
     if bump_revision > (bump_max := _REVISION_MAX - store.revision):
         raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
-    if not (bump_revision or mark_compacted):
-        return "--bump-revision 0"
-    store.bump_revision_to(store.revision + bump_revision)
-    return f"--bump-revision {bump_revision} --mark-compacted"
+    if bump_revision:
+        store.bump_revision_to(store.revision + bump_revision)
+    return f"--bump-revision {bump_revision}"
 
 
 def write_backup(state_db: Path, backup: Path) -> None:

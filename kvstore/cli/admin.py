@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from threading import Event
-from typing import Any, Final, TextIO
+from typing import Final, TextIO
 
 import click
 import sqlite_utils
@@ -457,7 +457,6 @@ def import_etcd_command(
     help="Start the new cluster at the backup's revision plus N. With 0, the key history is kept.  "
     "[default: use the Unix time of the cluster's first start, in microseconds, as the revision]",
 )
-@click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
 @click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")
 def restore_command(
     *,
@@ -465,7 +464,6 @@ def restore_command(
     to: int | datetime | None,
     data_dir: Path,
     bump_revision: int | None,
-    mark_compacted: bool,
     skip_existing: bool,
 ) -> None:
     """Create a data directory for a new cluster from a backup or an archive.
@@ -482,18 +480,19 @@ def restore_command(
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
-    options: dict[str, Any] = {"bump_revision": bump_revision, "mark_compacted": mark_compacted}
     last = None
     with _activities() as progress:
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
             replayed = partial(progress, "replaying segments")
-            summary, last = Archive(location, _warn).restore(to, data_dir, progress=replayed, **options)
+            summary, last = Archive(location, _warn).restore(
+                to, data_dir, bump_revision=bump_revision, progress=replayed
+            )
         elif to is not None:
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
         else:
             with fetched(source, _warn, progress) as backup:
-                summary = restore(backup, data_dir, progress=_reading(backup, progress), **options)
+                summary = restore(backup, data_dir, bump_revision=bump_revision, progress=_reading(backup, progress))
     if last is not None and not isinstance(to, int):
         click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
     if bump_revision is None:

@@ -333,7 +333,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
         ) from error
 
 
-command.params += options(ServerConfig, TlsFlags, only_shared=True)
+command.params += options("kvstore-etcd", ServerConfig, TlsFlags)
 for _parameter in command.params:
     if _parameter.name in _MAXIMUMS:
         _parameter.type = click.IntRange(min=1)  # etcd has no upper limit; see `_adjust`

@@ -57,7 +57,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 
 @click.command(
     epilog=EPILOG,
-    params=options(ServerConfig, TlsFlags),
+    params=options("kv-server", ServerConfig, TlsFlags),
     context_settings={"auto_envvar_prefix": "KV", "allow_extra_args": True, **HELP_SETTINGS},
 )
 @click.option(

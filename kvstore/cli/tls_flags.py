@@ -17,7 +17,7 @@ _BOOLEAN: Final[dict[str, Any]] = {"type": bool, "is_flag": False, "flag_value":
 
 
 def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
-    return setting(None, description, metavar=metavar, shared=True, **option)
+    return setting(None, description, metavar=metavar, **({"programs": "both"} | option))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,9 @@ class TlsFlags:
     peer_cert_file: str | None = _flag("Certificate for both ends of peer connections.")
     peer_key_file: str | None = _flag("Private key of --peer-cert-file.")
     peer_trusted_ca_file: str | None = _flag("CAs that sign peer certificates.", cls=SingleOption)
-    peer_client_cert_auth: bool | None = _flag("Require peer certificates. Implied by peer TLS.", **_BOOLEAN)
+    peer_client_cert_auth: bool | None = _flag(
+        "Require peer certificates. Implied by peer TLS.", programs="kvstore-etcd", **_BOOLEAN
+    )
     peer_crl_file: str | None = _flag("Revocation list for incoming and outgoing peer connections.", cls=SingleOption)
     peer_cert_allowed_cn: str | None = _flag("Peers need one of these as their CN.", "NAME,…")
     peer_cert_allowed_hostname: str | None = _flag("Peers need one of these as a SAN.", "HOST,…")
@@ -50,7 +52,7 @@ class TlsFlags:
         type=click.Choice(["allow", "prefer", "require"]),
     )
     tls_min_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.2]", "VERSION")
-    tls_max_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.3]", "VERSION")
+    tls_max_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.3]", "VERSION", programs="kvstore-etcd")
     cipher_suites: str | None = _flag(
         "TLS 1.2 cipher suites by IANA name.  [default: ECDHE with AES-GCM or ChaCha20]", "NAME,…"
     )
@@ -122,10 +124,11 @@ class TlsFlags:
 
     def _config(self, cert: str, key: str, *, ca: str | None, crl: str | None) -> TlsConfig:
         lowest, highest = self.tls_min_version or "TLS1.2", self.tls_max_version or "TLS1.3"
-        if lowest not in _VERSIONS or highest not in _VERSIONS or lowest > highest:
-            raise ConfigError(
-                f"--tls-min-version ({lowest}) and --tls-max-version ({highest}) must be TLS1.2 or TLS1.3, in order"
-            )
+        for flag, version in (("--tls-min-version", lowest), ("--tls-max-version", highest)):
+            if version not in _VERSIONS:
+                raise ConfigError(f"{flag} ({version}) must be TLS1.2 or TLS1.3")
+        if lowest > highest:
+            raise ConfigError(f"--tls-min-version ({lowest}) is above --tls-max-version ({highest})")
         if lowest == "TLS1.3" and self.cipher_suites:
             raise ConfigError("--cipher-suites applies only to TLS 1.2, which --tls-min-version excludes")
         return TlsConfig(

@@ -94,7 +94,7 @@ def _check_audit_log(path: Path, *, flag: str) -> Path:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
-    """The validated settings of one node, which `build` creates. Each `setting` is a flag of `kv-server`."""
+    """The validated settings of one node, which `build` creates. Each `setting` is a flag."""
 
     # Membership and addresses. These depend on each other, so `_resolve_addresses` completes them.
     node_id: NodeId = setting(
@@ -164,7 +164,7 @@ class ServerConfig:
         "Further URLs that serve only /metrics, /health, /livez, /readyz and /version.",
         name="listen_metrics_urls",
         metavar="URL,…",
-        shared=True,
+        programs="both",
     )
     data_dir: Path = setting(None, "Data directory, created with mode 0700.  [default: kv-data/ID]", metavar="DIR")
     insecure: bool = setting(False, "Allow listening without TLS on addresses other than loopback.")
@@ -177,11 +177,6 @@ class ServerConfig:
         "Leadership settles on the healthy, caught-up voter with the highest value. With 0, this node leads only while "
         "no other voter can.",
         type=click.IntRange(min=0, max=2**32 - 1),
-    )
-    hold_cluster_version: bool = setting(
-        False,
-        "For kvstore.open: after an upgrade, stay compatible with the previous release until kv-client "
-        "finalize-upgrade. kv-server always does.",
     )
     log_retention_slots: int = setting(
         LOG_SLOTS_MAX,
@@ -197,7 +192,7 @@ class ServerConfig:
         "periodic",
         "Compact MVCC history by age or by number of revisions.",
         type=click.Choice(list(_DEFAULT_RETENTION_BY_MODE)),
-        shared=True,
+        programs="both",
     )
     auto_compaction: HistoryRetention = setting(
         None,
@@ -219,7 +214,7 @@ class ServerConfig:
         "Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
         name="quota_index_bytes",
         parse=_parse_quota,
-        shared=True,
+        programs="both",
     )
     disk_free_min_bytes: int = setting(
         64,
@@ -234,21 +229,21 @@ class ServerConfig:
         "Size of the largest write that this node accepts.",
         name="max_request_bytes",
         type=click.IntRange(1, REQUEST_BYTES_LIMIT),
-        shared=True,
+        programs="both",
     )
     client_memory_max_bytes: int = setting(
         MEMORY_BYTES_MAX,
         "Memory that all clients together may make this node hold. At the limit, they are slowed down.",
         name="max_client_memory_bytes",
         type=click.IntRange(min=16 << 20),
-        shared=True,
+        programs="both",
     )
     txn_operations_max: int = setting(
         TXN_OPERATIONS_MAX,
         "Maximum number of compares, and of operations per branch, in a transaction sent to this node.",
         name="max_txn_ops",
         type=click.IntRange(1, TXN_TOTAL_OPERATIONS_MAX),
-        shared=True,
+        programs="both",
     )
     watch_progress_interval_s: float = setting(
         WATCH_PROGRESS_INTERVAL,
@@ -263,14 +258,14 @@ class ServerConfig:
         name="auth_token_ttl",
         type=click.IntRange(1, 10**9),
         metavar="SECONDS",
-        shared=True,
+        programs="both",
     )
     host_whitelist: str = setting(
         "",
         "Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
         "advertised names always work. Other clients are not checked.",
         metavar="HOST,…",
-        shared=True,
+        programs="both",
     )
 
     # Logs
@@ -280,7 +275,7 @@ class ServerConfig:
         type=click.Path(path_type=Path, dir_okay=False),
         show_default="audit.log in the data directory",
         parse=_check_audit_log,
-        shared=True,
+        programs="both",
     )
     slow_request_s: float = setting(
         "300ms",
@@ -288,7 +283,7 @@ class ServerConfig:
         name="warning_unary_request_duration",
         metavar="DURATION",
         parse=_parse_threshold,
-        shared=True,
+        programs="both",
     )
     slow_apply_s: float = setting(
         "100ms",
@@ -296,7 +291,7 @@ class ServerConfig:
         name="warning_apply_duration",
         metavar="DURATION",
         parse=_parse_threshold,
-        shared=True,
+        programs="kvstore-etcd",
     )
     log_level: str = setting(
         "info",
@@ -312,6 +307,7 @@ class ServerConfig:
     owners_dir: Path | None = setting(
         None, "Stop once no process holds this directory.", type=click.Path(exists=True, path_type=Path), hidden=True
     )
+    hold_cluster_version: bool = setting(False, "Do not finalize an embedded store's upgrade by itself.", hidden=True)
     partitions_file: Path | None = setting(
         None, "Drop the peer messages that this file blocks.", type=click.Path(path_type=Path), hidden=True
     )

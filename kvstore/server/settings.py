@@ -4,7 +4,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import click
 
@@ -63,11 +63,14 @@ class ConfigError(StartError):
     """A setting is invalid."""
 
 
+Program = Literal["kv-server", "kvstore-etcd"]
+
+
 @dataclass(frozen=True, slots=True)
 class _Setting:
     name: str
     parse: Callable[..., Any] | None
-    is_shared: bool
+    programs: Program | Literal["both"]
     option: dict[str, Any]
 
 
@@ -77,7 +80,7 @@ def setting(
     *,
     name: str = "",
     parse: Callable[..., Any] | None = None,
-    shared: bool = False,
+    programs: Program | Literal["both"] = "kv-server",
     **option: Any,
 ) -> Any:
     """Declare a field that is also a flag, an environment variable, a TOML key and a keyword of `kvstore.open`.
@@ -87,21 +90,21 @@ def setting(
         description: The text for `--help`.
         name: The setting's name, if it differs from the field's.
         parse: Converts a value other than None for the field. It is called as `parse(value, flag="--name")`.
-        shared: Whether `kvstore-etcd` has this flag too.
+        programs: Which commands have the flag. `kvstore.open` has those of `kv-server`.
         **option: Further arguments of `click.option`. A `metavar` that ends in ",…" makes a `ListOption`.
     """
     if option.get("metavar", "").endswith(",…"):
         option["cls"] = ListOption
     option = {"default": default, "help": description} | ({"is_flag": True} if default is False else {}) | option
-    return field(metadata={"setting": _Setting(name, parse, shared, option)})
+    return field(metadata={"setting": _Setting(name, parse, programs, option)})
 
 
-def options(*classes: type, only_shared: bool = False) -> list[click.Parameter]:
-    """Return the command-line options for the settings that `classes` declare."""
+def options(program: Program, *classes: type) -> list[click.Parameter]:
+    """Return the options of `program` for the settings that `classes` declare."""
     parameters = []
     for cls in classes:
         for _, name, declared in _settings_of(cls):
-            if declared.is_shared or not only_shared:
+            if declared.programs in (program, "both"):
                 arguments = dict(declared.option)
                 parameters.append(arguments.pop("cls", click.Option)([flag_of(name)], **arguments))
     return parameters

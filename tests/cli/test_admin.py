@@ -243,9 +243,7 @@ def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) ->
     ("flags", "revision", "compacted"),
     [
         ("--bump-revision 0", 5, 0),
-        ("--bump-revision 0 --mark-compacted", 5, 5),
         ("--bump-revision 100", 105, 105),
-        ("--bump-revision 100 --mark-compacted", 105, 105),
     ],
 )
 def test_restore_with_an_explicit_bump(directory: Path, flags: str, revision: int, compacted: int) -> None:

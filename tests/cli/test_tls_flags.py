@@ -41,7 +41,7 @@ def test_certs_dir_requires_client_certificates_by_default(config_or_exit_status
     assert config.client_tls == config.peer_tls == node_tls_config(CertsDirectory(Path("certs")), 1)
     assert config.advertise_client == "https://127.0.0.1:2379"
 
-    Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false\npeer-client-cert-auth = false')
+    Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false')
     config = config_or_exit_status(server.main, "--config=node.toml")
     assert (config.client_tls.require_certificate, config.peer_tls.require_certificate) == (False, True)
 

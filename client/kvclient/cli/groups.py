@@ -8,15 +8,12 @@ from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
     COMMAND_ARGUMENT,
-    ExitCode,
     Settings,
-    fail,
     until_interrupted,
 )
-from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
+from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION
 from kvclient.cli.processes import interrupt_on_termination, run_while_held
 from kvclient.cli.suggestions import SuggestingGroup
-from kvclient.errors import DeadlineExceeded
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)
@@ -35,7 +32,6 @@ def group() -> None:
 @click.argument("data", type=BYTES)
 @COMMAND_ARGUMENT
 @click.option("--id", "member_id", metavar="ID", help="The member's id, without a slash.  [default: random]")
-@click.option("--barrier", type=click.IntRange(min=1), metavar="N", help="Run COMMAND only once there are N members.")
 @TTL_OPTION
 @click.pass_obj
 def join(
@@ -45,7 +41,6 @@ def join(
     command: tuple[bytes, ...],
     *,
     member_id: str | None,
-    barrier: int | None,
     ttl: int,
 ) -> None:
     """Be a member of the group NAME, with DATA, while COMMAND runs.
@@ -62,8 +57,6 @@ def join(
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
     members, code = settings.connect().group(name, ttl), 0
     with until_interrupted(), interrupt_on_termination(), members.join(data, member_id=member_id) as member:
-        if barrier:
-            members.wait_for(barrier)
         if command:
             code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member)
         else:
@@ -89,21 +82,3 @@ def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
             if index and settings.output != "json":
                 click.echo()
             render.print_group(members, settings.output)
-
-
-@group.command(name="wait")
-@NAME_ARGUMENT
-@click.argument("count", type=click.IntRange(min=0))
-@WAIT_OPTION
-@click.pass_obj
-def wait_for(settings: Settings, name: bytes, count: int, *, wait: float | None) -> None:
-    """Wait until the group NAME has COUNT members, and print them. Exits with 1 if it has fewer after --wait.
-
-    \b
-    Example:
-      kv-client group wait web 3 --wait 60
-    """
-    try:
-        render.print_group(settings.connect().group(name).wait_for(count, timeout=wait), settings.output)
-    except DeadlineExceeded as error:
-        fail(ExitCode.NEGATIVE_RESULT, error.message)

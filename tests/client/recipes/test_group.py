@@ -111,11 +111,10 @@ async def test_member_rejoins_after_an_outage_unless_replaced(virtual_cluster: V
 
 def test_shell_commands(cli) -> None:
     script = "import os; raise SystemExit(7 if os.environ['KV_MEMBER_ID'] == 'a' else 0)"
-    assert cli("group", "join", "--id", "a", "--barrier", "1", "web", "x", "--", sys.executable, "-c", script).code == 7
+    assert cli("group", "join", "--id", "a", "web", "x", "--", sys.executable, "-c", script).code == 7
     assert cli("group", "join", "--id", "a/b", "web", "x").code == 2
-    assert cli("group", "wait", "web", "1", "--wait", "0").code == 1
     with (
         Client(cli.environment["KV_ENDPOINTS"], timeout=WAIT_S) as client,
         client.group("web").join("data", member_id="b"),
     ):
-        assert cli.ok("group", "list", "web") == cli.ok("group", "wait", "web", "1") == b"b\tdata\n"
+        assert cli.ok("group", "list", "web") == b"b\tdata\n"

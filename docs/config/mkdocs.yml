@@ -19,7 +19,6 @@ theme:
 
 markdown_extensions:
   - attr_list
-  - mkdocs-click
   - toc: { permalink: true }
   - pymdownx.highlight
   - pymdownx.superfences

@@ -93,19 +93,26 @@ _endpoints = click.argument(
 )
 
 
-@click.group(cls=_Cli, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
-@click.version_option(package_name="paxos-kvstore", prog_name="kv-admin")
-def cli() -> None:
-    """Inspect, back up, restore and repair the data directories of nodes, and create certificates.
+@click.group(
+    cls=_Cli,
+    sections={
+        "Check and inspect": "doctor check sql dump-log",
+        "Back up and restore": "backup restore archive spans",
+        "Set up": "certs import-etcd",
+        "Repair": "rebuild reset-root-password force-new-cluster",
+    },
+    context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
+    epilog="""ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS.
 
-    A data directory holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called slots, and the
-    state database (state.db, like etcd's backend).
-
-    ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS.
+    DIR is a node's data directory. It holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called
+    slots, and the state database (state.db, like etcd's backend).
 
     The exit statuses are those of kv-client: 0 on success, 1 if a check finds a problem or you decline, 2 for a usage
-    error, 3 if the command fails, and 130 if it is interrupted.
-    """
+    error, 3 if the command fails, and 130 if it is interrupted.""",
+)
+@click.version_option(package_name="paxos-kvstore", prog_name="kv-admin")
+def cli() -> None:
+    """Check, back up, restore and repair a cluster, and create its certificates."""
 
 
 cli.add_command(certs)
@@ -116,11 +123,11 @@ cli.add_command(certs)
 @_output
 @click.pass_context
 def check(ctx: click.Context, *, source: str, output: str) -> None:
-    """Verify a backup or a data directory, without changing it.
+    """Verify a backup or a data directory.
 
     SOURCE is a node's data directory, or a backup: a file, a URL such as s3://bucket/name, or - for standard input.
-    The node may be running. A backup is restored into $TMPDIR for a trial, which needs room for it, and its revision,
-    number of keys, size and hash are printed. For an archive, use `kv-admin spans --verify`.
+    It is only read, and the node may be running. A backup is restored for a trial into $TMPDIR, which needs room for
+    it, and its revision, number of keys, size and hash are printed. For an archive, use `kv-admin spans --verify`.
 
     The exit status is 1 if a check fails, and 3 if it cannot be made.
     """
@@ -227,7 +234,7 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
 @click.argument("query", required=False)
 @_output
 def sql(*, directory: Path, query: str | None, output: str) -> None:
-    """Run a read-only SQL QUERY on the state database in DIR.
+    """Run a read-only SQL QUERY on the data in DIR.
 
     Without QUERY, open the sqlite3 shell. Start with the views current_keys and history, and the table leases. The
     node may be running.
@@ -263,10 +270,10 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
 )
 @credential_options
 def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
-    """Save a snapshot of a node to PATH: a file, a URL such as s3://bucket/name, or - for standard output.
+    """Save a backup of a running cluster to PATH.
 
-    It comes from the first of ENDPOINTS, by default $KV_ENDPOINTS, that can provide one. With authentication enabled,
-    this needs the role root.
+    PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first of
+    ENDPOINTS, by default $KV_ENDPOINTS, that can provide one. With authentication enabled, this needs the role root.
     """
     if (is_local(path) and Path(path).is_dir()) != bool(keep):
         raise click.UsageError(
@@ -318,10 +325,12 @@ def archive(
     once: bool,
     credentials: CredentialOptions,
 ) -> None:
-    """Back up a cluster continuously to URL, a directory or a location such as s3://bucket/prefix.
+    """Back up a cluster continuously to URL.
 
-    ENDPOINTS are the nodes' client addresses, by default $KV_ENDPOINTS. With authentication enabled, this needs the
-    role root. `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
+    URL is a directory, or a location such as s3://bucket/prefix. ENDPOINTS are the nodes' client addresses, by default
+    $KV_ENDPOINTS. With authentication enabled, this needs the role root.
+
+    `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
     """
     click.get_current_context().with_resource(stderr_in_background())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
@@ -372,7 +381,7 @@ def _serving_metrics(port: int) -> Iterator[None]:
 @click.argument("url")
 @click.option("--verify", is_flag=True, help="Also replay the archive in a temporary directory, checking every file.")
 def spans(*, url: str, verify: bool) -> None:
-    """List the spans of time that the archive at URL can restore.
+    """List the times that the archive at URL can restore.
 
     The exit status is 1 if a file is missing or, with --verify, damaged or not replayable by this release.
     """
@@ -402,7 +411,8 @@ def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | 
 @cli.command(
     "import-etcd",
     epilog="\b\nExamples:\n  kv-admin import-etcd 10.0.0.1:2379 etcd.db\n"
-    "  kv-admin import-etcd https://10.0.0.1:2379 etcd.db --cacert ca.crt --cert client.crt --key client.key",
+    "  kv-admin import-etcd https://10.0.0.1:2379 etcd.db \\\n"
+    "    --cacert ca.crt --cert client.crt --key client.key",
 )
 @_endpoints
 @click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False), callback=_check_destination)
@@ -412,10 +422,11 @@ def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | 
 def import_etcd_command(
     *, endpoints: str, backup: Path, timeout: float, output: str, credentials: CredentialOptions
 ) -> None:
-    """Copy the running etcd at ENDPOINTS, by default $KV_ENDPOINTS, into the backup FILE.
+    """Copy a running etcd into the backup FILE.
 
-    The backup has all keys at one revision, with their revisions, versions and leases, and is compared with etcd
-    before FILE appears. etcd is only read, and may be in use. With authentication enabled, this needs the role root.
+    ENDPOINTS are etcd's client addresses, by default $KV_ENDPOINTS. The backup has all keys at one revision, with their
+    revisions, versions and leases, and is compared with etcd before FILE appears. etcd is only read, and may be in use.
+    With authentication enabled, this needs the role root.
     """
     # Pipelining (batching calls on one stream) is a kvstore extension that etcd lacks.
     with credentials.connect(Client, endpoints, timeout=timeout, pipelined=False) as client, _progress() as progress:
@@ -466,11 +477,11 @@ def restore_command(
     bump_revision: int | None,
     skip_existing: bool,
 ) -> None:
-    """Create a data directory for a new cluster from a backup or an archive.
+    """Create a data directory from a backup or an archive.
 
     SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input.
 
-    Run this once per node with the same SOURCE and options, then start them with --peers. The cluster gets a new id.
+    Run this once per node with the same SOURCE and options, then start them with --peers. They form a new cluster.
 
     By default the revision jumps to the time of the first start, in microseconds since 1970, and history is marked
     compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
@@ -545,10 +556,10 @@ def rebuild(*, directory: Path, log: bool) -> None:
 @_directory
 @click.option("--password-file", type=click.File(), help="Read the password from this file, or - for standard input.")
 def reset_root_password(*, directory: Path, password_file: TextIO | None) -> None:
-    """Replace a lost root password, given access to the data directory DIR of any one node.
+    """Replace a lost root password.
 
-    The node sets the password for the whole cluster at its next start. The other nodes keep running, and
-    authentication stays enabled. Without --password-file, the command prompts for the password.
+    DIR is the data directory of any one node, which sets the password for the whole cluster at its next start. The
+    other nodes keep running, and authentication stays enabled. Without --password-file, the command prompts for it.
     """
     require_file(directory, "state.db")
     if password_file is None:

@@ -4,7 +4,7 @@ from typing import Any, ClassVar
 
 import click
 from kvclient.cli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.sections import SectionedGroup
 
 
 class NegativeResult(click.ClickException):
@@ -17,7 +17,7 @@ class _Failed(click.ClickException):
     exit_code = ExitCode.FAILED
 
 
-class ReportingGroup(SuggestingGroup):
+class ReportingGroup(SectionedGroup):
     """Reports an `OSError` or one of `expected_errors` as a failure, in one line. click alone would exit with 1."""
 
     expected_errors: ClassVar[tuple[type[Exception], ...]]

@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import textwrap
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +19,29 @@ from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
 from kvstore.system.owners import EMBEDDED_CONFIG
 
+SECTIONS: Final = {
+    "Start a node": "--id --peers --data-dir --certs-dir --insecure --config",
+    "Join a running cluster": "--join --learner --replace --auto-join",
+    "Addresses": """
+        --listen-client --listen-peer --advertise-client --advertise-peer --peer-addresses --listen-metrics-urls""",
+    "Logs": "--log-level --log-format --audit-log --warning-unary-request-duration",
+    "History and space": """
+        --auto-compaction-retention --auto-compaction-mode --quota-backend-bytes --quota-index-bytes
+        --disk-free-min-mib""",
+    "Clients": """
+        --max-request-bytes --max-txn-ops --max-client-memory-bytes --watch-progress-interval --auth-token-ttl
+        --host-whitelist""",
+    "Elections and replication": """
+        --leader-priority --heartbeat-ms --election-timeout-ms --log-retention-slots --log-retention-mib""",
+    "TLS for clients, with your own certificates": """
+        --cert-file --key-file --trusted-ca-file --client-cert-auth --client-crl-file --client-cert-allowed-hostname""",
+    "TLS for peers, with your own certificates": """
+        --peer-cert-file --peer-key-file --peer-trusted-ca-file --peer-crl-file --peer-cert-allowed-cn
+        --peer-cert-allowed-hostname""",
+    "TLS policy": "--peer-tls-mode --tls-min-version --cipher-suites",
+    "Help": "--version --help",
+}
+
 EPILOG: Final = """\b
 Examples:
   # A single node on 127.0.0.1:2379
@@ -27,7 +51,8 @@ Examples:
   # Add node 4 to that cluster while it runs
   kv-server --id 4 --listen-peer 127.0.0.1:2410 --join 127.0.0.1:2379
   # Replace node 3, which has lost its data directory
-  kv-server --id 3 --listen-peer 127.0.0.1:2400 --join 127.0.0.1:2379 --replace --data-dir "$PWD/kv-data/3"
+  kv-server --id 3 --listen-peer 127.0.0.1:2400 --join 127.0.0.1:2379 \\
+    --replace --data-dir "$PWD/kv-data/3"
   # Node 1 of three machines, with certificates from `kv-admin certs init`
   kv-server --id 1 --peers 1=db1:2380,2=db2:2380,3=db3:2380 --certs-dir certs
   # Settings from a file, with lines such as: heartbeat-ms = 50
@@ -36,6 +61,20 @@ Examples:
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
 configuration file. Repeating a flag that takes a list extends the list. The exit status is 0 after SIGTERM, SIGINT or
 removal from the cluster, 1 after a fatal error, and 2 if the settings or the data directory prevent the start."""
+
+
+class _SectionedCommand(click.Command):
+    sections = SECTIONS
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the flags under their headings. Each description goes below its flag, as some flags fill half a line."""
+        records = {flag: option.get_help_record(ctx) for option in self.get_params(ctx) for flag in option.opts}
+        indent = " " * 6
+        wrapper = textwrap.TextWrapper(formatter.width, indent, indent, break_on_hyphens=False)  # keeps flags whole
+        for heading, flags in self.sections.items():
+            with formatter.section(heading):
+                for usage, description in filter(None, (records[flag] for flag in flags.split())):
+                    formatter.write(f"  {usage}\n{wrapper.fill(description)}\n")
 
 
 def _load_config(context: click.Context, _parameter: click.Parameter, path: str | None) -> None:
@@ -56,6 +95,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 
 
 @click.command(
+    cls=_SectionedCommand,
     epilog=EPILOG,
     params=options("kv-server", ServerConfig, TlsFlags),
     context_settings={"auto_envvar_prefix": "KV", "allow_extra_args": True, **HELP_SETTINGS},
@@ -87,7 +127,8 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
     They serve clients on the ports 2379, 2389 and 2399:
       export KV_ENDPOINTS=localhost:2379,localhost:2389,localhost:2399
       kv-client put greeting hello
-      python -c 'import kvclient; print(kvclient.Client.from_env().get("greeting").value)'
+      python -c 'from kvclient import Client; \\
+        print(Client.from_env().get("greeting").value)'
     """  # noqa: D301 - click needs a literal backspace
     is_embedded = settings["embedded_socket"] is not None
     try:

@@ -26,8 +26,8 @@ class TlsFlags:
 
     certs_dir: str | None = setting(
         None,
-        "Use mutual TLS on both ports, with the files from `kv-admin certs`. The flags below override single files. "
-        "With --client-cert-auth=false, client certificates are optional.",
+        "Use mutual TLS on both ports, with the files from `kv-admin certs`. Flags such as --cert-file override "
+        "single files. With --client-cert-auth=false, client certificates are optional.",
         metavar="DIR",
     )
     cert_file: str | None = _flag("Certificate of the client port. Reloaded when it changes.")

@@ -98,7 +98,7 @@ class ServerConfig:
 
     # Membership and addresses. These depend on each other, so `_resolve_addresses` completes them.
     node_id: NodeId = setting(
-        None, "Id of this node, starting at 1. Required with --peers or --join.", name="id", type=int
+        None, "Id of this node, starting at 1. Required with --peers or --join.", name="id", type=int, metavar="N"
     )
     peers: dict[NodeId, Address] = setting(  # only this node, if the flag is omitted
         None,
@@ -265,6 +265,7 @@ class ServerConfig:
         "Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
         "advertised names always work. Other clients are not checked.",
         metavar="HOST,…",
+        show_default=False,
         programs="both",
     )
 

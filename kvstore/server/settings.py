@@ -95,6 +95,8 @@ def setting(
     """
     if option.get("metavar", "").endswith(",…"):
         option["cls"] = ListOption
+    if type(default) is int:
+        option.setdefault("metavar", "N")  # instead of INTEGER RANGE
     option = {"default": default, "help": description} | ({"is_flag": True} if default is False else {}) | option
     return field(metadata={"setting": _Setting(name, parse, programs, option)})
 

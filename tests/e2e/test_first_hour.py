@@ -77,7 +77,7 @@ def remedy(terminal: Node, condition: str) -> str:
 
 def test_commands_from_the_help_survive_a_kill(terminals: Terminals, kv_client: CliRunner) -> None:
     text = subprocess.run([*KV_SERVER, "--help"], capture_output=True, text=True, check=True).stdout
-    introduction = text.partition("Options:")[0]
+    introduction = text.partition("\n  --id ")[0]
     for number, command in enumerate(re.findall(r"kv-server --id .*", introduction), 1):
         start(terminals[number], command)
     for number in (1, 2, 3):
@@ -89,7 +89,7 @@ def test_commands_from_the_help_survive_a_kill(terminals: Terminals, kv_client: 
         assert page.url == "http://localhost:2379/ui/"
 
     terminals[1].kill()
-    script = "\n".join(re.findall(r"^ +((?:export|kv-client put|python) .*)", introduction, re.MULTILINE))
+    script = "\n".join(re.findall(r"^ +((?:export|kv-client put|python) (?:.*\\\n)?.*)", introduction, re.MULTILINE))
     environment = environment_without_kv_settings() | {"KV_TIMEOUT": str(WAIT_S)}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
     assert subprocess.check_output(["sh", "-ec", script], env=environment) == b"OK\nb'hello'\n"

@@ -224,7 +224,9 @@ def get_role(settings: Settings, name: str) -> None:
 def grant_permission(
     settings: Settings, name: str, access: Access, key: bytes, end: bytes | None, *, prefix: bool, from_key: bool
 ) -> None:
-    """Give the role NAME access to KEY, or to the keys in [KEY, END).
+    """Give the role NAME access to keys.
+
+    That is KEY, or the keys in [KEY, END).
 
     \b
     Examples:

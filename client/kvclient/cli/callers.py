@@ -18,13 +18,13 @@ from kvclient.model.results import EndpointCallers
 )
 @click.pass_obj
 def callers(settings: Settings, *, sort: str, seconds: float) -> None:
-    """Show which callers use the most time and memory on each endpoint, and which are being slowed.
+    """Show who uses the most time and memory, and who is slowed.
 
     A caller is a user, or a host while authentication is disabled. All who have not logged in on a port count as one
     anonymous caller. "time" is a caller's share of the node's time during the measurement, and "waiting" the share
     during which it waited for its turn. "cut off" counts its connections that were closed to free memory.
 
-    Needs the root role. Exits with 3 if an endpoint fails.
+    Measures each endpoint. Needs the root role. Exits with 3 if an endpoint fails.
 
     \b
     Examples:

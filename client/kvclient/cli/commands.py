@@ -52,6 +52,14 @@ from kvclient.model.transaction import Compare, Get, Put
 
 @click.group(
     cls=ErrorHandlingGroup,
+    sections={
+        "Keys": "put get del watch incr cas txn",
+        "Locks and leases": "lock elect group lease",
+        "History": "history diff rollback",
+        "Cluster": "status member move-leader finalize-upgrade",
+        "Access control": "auth user role",
+        "Maintenance": "export import usage compaction alarm hashkv callers bench",
+    },
     no_args_is_help=False,  # report a missing command like any other usage error
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
@@ -59,7 +67,7 @@ from kvclient.model.transaction import Compare, Get, Put
       0    success
       1    negative result, such as key not found (get) or value mismatch (cas)
       2    usage error; no request was sent
-      3    request failed (unavailable, rejected, read timed out); nothing was written
+      3    failed (unavailable, rejected, read timed out); nothing was written
       4    unknown outcome; the write may or may not have been applied
       130  interrupted; an in-flight write may or may not have been applied
       141  broken pipe on standard output
@@ -254,11 +262,12 @@ def txn(settings: Settings, file: BinaryIO) -> None:
 
     \b
     Comparisons:  value("K") = "V"    with = != < >; false if K is absent
-                  mod("K") > 3        also version, create, lease; 0 if K is absent
+                  mod("K") > 3        also version, create, lease; 0 if absent
     Operations:   put K V
                   get K               or: get --prefix K
                   del K               or: del --prefix K
-    Quoting follows shell rules and may span lines. Lines starting with # are comments.
+    Quoting follows shell rules and may span lines.
+    Lines starting with # are comments.
 
     \b
     Example: create a key, or read it if it already exists.
@@ -304,7 +313,7 @@ def watch(
     Examples:
       kv-client watch greeting
       kv-client -o json watch --prefix config/ --rev 17 --prev-kv
-      kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
+      kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
     """
     check_key(key, prefix=prefix)
     check_command(command)  # etcdctl would take it for the end of a range

@@ -16,7 +16,7 @@ from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
 from kvclient.cli import diagnosis
 from kvclient.cli.credentials import CredentialOptions
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.sections import SectionedGroup
 from kvclient.errors import DeadlineExceeded, KvError, NotAcquired, TlsError, Unavailable, UnknownOutcome
 from kvclient.model.keys import to_printable
 
@@ -81,7 +81,7 @@ class Settings:
             return None
 
 
-class ErrorHandlingGroup(SuggestingGroup):
+class ErrorHandlingGroup(SectionedGroup):
     """A command group that reports each error as one line on stderr and an `ExitCode`, without a traceback."""
 
     def main(

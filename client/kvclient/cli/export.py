@@ -97,7 +97,8 @@ def import_(settings: Settings, file: str) -> None:
     \b
     Examples:
       kv-client import users.jsonl
-      kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
+      kv-client --endpoints old:2379 export user/ |
+        kv-client --endpoints new:2379 import
     """
     count = 0
     client = settings.connect()

@@ -170,7 +170,8 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     \b
     Examples:
       kv-client lock nightly-report -- ./report.sh
-      kv-client lock --wait 0 backup -- sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
+      kv-client lock --wait 0 backup -- \\
+        sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
     """
     client = settings.connect()
     with until_interrupted(), interrupt_on_termination():

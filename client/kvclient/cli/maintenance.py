@@ -22,7 +22,9 @@ from kvclient.cli.suggestions import SuggestingGroup
 @click.option("--physical", is_flag=True, help="Wait until the old versions are deleted from the database.")
 @click.pass_obj
 def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
-    """Discard the key history older than REVISION, which may also be an ISO 8601 time or a duration ago.
+    """Discard the key history older than REVISION.
+
+    REVISION may also be an ISO 8601 time or a duration ago.
 
     \b
     Example:
@@ -118,7 +120,7 @@ def move_leader(settings: Settings, member_id: int) -> None:
 
     \b
     Example:
-      kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 move-leader 2
+      kv-client --endpoints db1:2379,db2:2379,db3:2379 move-leader 2
     """
     settings.connect().maintenance.move_leader(member_id)
     render.print_ok(settings.output)

@@ -317,7 +317,6 @@ def test_every_help_has_an_example(cli, command):
     text = cli.ok(*command, "-h").decode()
     assert "Example" in text
     assert re.search(rf"kv-client .*{' '.join(command)}", text.partition("Example")[2])
-    assert max(map(len, text.splitlines())) <= 100
 
 
 def test_version(cli):

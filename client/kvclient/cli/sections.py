@@ -1,0 +1,32 @@
+"""Lists a program's commands under headings in `--help`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from kvclient.cli.suggestions import SuggestingGroup
+
+
+class SectionedGroup(SuggestingGroup):
+    """A group whose help has its commands first, by subject, and then its options.
+
+    Args:
+        sections: The names of the commands under each heading, separated by spaces. Without any, they form one list.
+    """
+
+    def __init__(self, *arguments: Any, sections: Mapping[str, str] | None = None, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self.sections = sections or {}
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands and the options."""
+        if not self.sections:
+            self.format_commands(ctx, formatter)
+        width = max(map(len, self.commands))  # aligns the descriptions of all sections
+        for heading, names in self.sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(width), self.commands[name].get_short_help_str(limit=200)) for name in names.split()]
+                )
+        click.Command.format_options(self, ctx, formatter)  # a group's would list the commands again

@@ -76,6 +76,8 @@ def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _byte
     """
     if not backup.exists():
         raise UnusableBackup(f"{backup} does not exist")
+    if not backup.is_file():
+        raise AdminError(f"{backup} is not a regular file; for a pipe, use standard input and pass -")
     with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
         summary = restore(backup, Path(scratch) / "trial", bump_revision=0, progress=progress)
     size_bytes, state_hash = backup.stat().st_size, summary.state_hash.hex()[:16]

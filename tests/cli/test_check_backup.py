@@ -17,6 +17,7 @@ from kvstore.cli.admin import cli
 from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
+from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system import platform
 from tests.state.helpers import put
 
@@ -36,9 +37,8 @@ def backup(tmp_path: Path) -> Path:
     """Save three keys at revision 6. The database that they came from is `state.db` in `tmp_path`."""
     with closing(open_state(tmp_path / "state.db")) as connection:
         store = Store(connection)
-        store.begin_applying()
         store.apply(0, CommandBatch(entries=[Entry(put=put(b"key%d" % (i % 3), b"value%d" % i)) for i in range(5)]))
-        store.commit_to_sqlite()
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
     (path := tmp_path / "backups" / "backup.db").parent.mkdir()
     write_backup(tmp_path / "state.db", path)
     return path
@@ -82,9 +82,8 @@ def offsets_to_damage(intact: bytes, stride: int) -> Iterator[int]:
     yield from range(0, len(intact), stride)
 
 
-@pytest.mark.parametrize(
-    "stride", [pytest.param(4093, marks=pytest.mark.slow), pytest.param(61, marks=pytest.mark.soak)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("stride", [4093, pytest.param(61, marks=pytest.mark.release("bit-flips"))])
 def test_flipped_bit_or_truncation_fails(backup: Path, stride: int) -> None:
     intact = backup.read_bytes()
     for offset in sorted(set(offsets_to_damage(intact, stride))):

@@ -17,7 +17,8 @@ _BOOLEAN: Final[dict[str, Any]] = {"type": bool, "is_flag": False, "flag_value":
 
 
 def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
-    return setting(None, description, metavar=metavar, **({"programs": "both"} | option))
+    option.setdefault("programs", "both")
+    return setting(None, description, metavar=metavar, **option)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -106,8 +106,13 @@ def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> No
     )
     _wait_until_a_node_leads(world, within_s=4 * _ELECTION_TIMEOUT_S + 4 * round_trip_s)
     world.run_for(_ELECTION_TIMEOUT_S + 4 * round_trip_s)  # Let competing campaigns finish.
+    first_round = max(machine.status().promised.round for machine in world.machines.values())
+    # If round trips exceed the timeout, each voter leads once, in case the others' own links are at fault.
+    handovers = nodes - 1 if round_trip_s >= _ELECTION_TIMEOUT_S else 0
+    world.run_for(handovers * (4 * _ELECTION_TIMEOUT_S + 4 * round_trip_s))
     leader = _wait_until_a_node_leads(world, within_s=0.0)
     ballot = world.machines[leader].status().ballot
+    assert ballot.round <= first_round + handovers
     world.run_for(10 * _ELECTION_TIMEOUT_S + 5 * round_trip_s)
     assert world.leaders() == [leader]
     assert {machine.status().promised for machine in world.machines.values()} == {ballot}, "unexpected campaign"

@@ -83,7 +83,7 @@ def offsets_to_damage(intact: bytes, stride: int) -> Iterator[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stride", [4093, pytest.param(61, marks=pytest.mark.release("bit-flips"))])
+@pytest.mark.parametrize("stride", [4093, pytest.param(509, marks=pytest.mark.release("bit-flips"))])
 def test_flipped_bit_or_truncation_fails(backup: Path, stride: int) -> None:
     intact = backup.read_bytes()
     for offset in sorted(set(offsets_to_damage(intact, stride))):

@@ -4,4 +4,5 @@ checksums      verifies rows whose checksums depended on the version of Python, 
 formats        recognizes the databases that no release reads
 increments     stops a restore inside a command with several increments
 queue_steps    finds the operations of the former job queue, which no release can apply
+settings       names the kept settings that an embedded store ignores
 """

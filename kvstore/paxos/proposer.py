@@ -321,7 +321,7 @@ class Proposer:
 
     def _send_heartbeat(self, leader_state: LeaderState, context: bytes, now: float) -> None:
         """Send a heartbeat, or step down instead if this leader cannot make progress."""
-        if self._is_stalled(leader_state, now):
+        if self._cannot_make_progress(leader_state, now):
             self.step_down(now)
             return
         decided_end = self._learner.decided_end
@@ -339,7 +339,7 @@ class Proposer:
                 self._outbox.send(member, heartbeat)
         leader_state.mark_announced(decided_end)
 
-    def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
+    def _cannot_make_progress(self, leader_state: LeaderState, now: float) -> bool:
         if not self._is_quorum([self._acceptor_id, *self._detector.alive(now)]):
             return True  # CheckQuorum (Raft thesis, §6.2)
         # The leader must fetch the slots that a promise reported as decided, but the only node that decided them may be

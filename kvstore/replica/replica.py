@@ -6,7 +6,7 @@ any other input. `Paxos` holds back the messages that depend on a sync, such as 
 
 How a put gets its answer, by the stages of `run_loop_iteration`:
 
-- The driver queues it with `writes.add`, which numbers it in a retry session.
+- The driver queues it with `writes.add`, which numbers it in a *retry session*, so that it is applied only once.
 - A leader proposes it in a batch (1), sends `Accept` (2) and logs its own vote (3). A follower forwards it to the
   leader, and keeps it to send again after a timeout or a change of leader (4).
 - Iterations later, `receive` has brought a quorum's votes or the leader's word, and `Paxos` reports the slot as
@@ -16,14 +16,20 @@ How a put gets its answer, by the stages of `run_loop_iteration`:
 
 Why a node stops leading. Paxos makes it step down (`Proposer` in `kvstore.paxos.proposer`) when it
 
-- learns of a higher ballot (`step_down_if_preempted`, `on_nack`), or of a slot that one has decided (`on_decided`);
-- has not heard from a quorum for an election timeout, or cannot fetch slots decided before its own (`_is_stalled`);
+- learns of a higher ballot (`step_down_if_preempted`, `on_nack`), or of a slot decided under one (`on_decided`);
+- has not heard from a quorum for an election timeout, or cannot fetch the slots that were decided before its election
+  (`_cannot_make_progress`);
 - skips ahead to a peer's snapshot (`Paxos.on_snapshot_installed`); or
 - was told to transfer leadership, even if the successor then fails to take over (`transfer_leadership`, `tick`).
 
-Two methods here tell it to. `transfer_leadership` does so for an operator. `check_health` does when a caught-up voter
-is fitter, by health and then by priority (`leadership/handover.py`). That covers a leader that is stopping, being
-removed, corrupt, slow or stuck: `VERDICTS` in `leadership/health.py` lists every such impairment.
+Two methods here tell it to. `transfer_leadership` does so for an operator. `check_health` does when another voter is
+fitter, by health and then by priority (`leadership/handover.py`):
+
+- at once, if this node is stopping, being removed, corrupt, or about to pause for a copy of its state;
+- after a wait, and only to a caught-up voter that a working quorum can elect, if this node's disk is stalled, slow or
+  nearly full, its links are slow, it gets nothing decided, or its priority is lower.
+
+`VERDICTS` in `leadership/health.py` lists these impairments.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -91,8 +97,8 @@ from kvstore.system.versions import version_in_use
 class Replica:
     """One member of the cluster. The driver passes in events, calls `run_loop_iteration` and performs its steps.
 
-    Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
-    pending. The constructor, which only connects the parts, comes last.
+    A client request returns an id (for a write, in a `Write`) that reappears in a `Respond` step, or raises
+    `Overloaded` if too many are pending. The constructor, which only connects the parts, comes last.
     """
 
     store: Store  # the state machine
@@ -110,7 +116,10 @@ class Replica:
     # The loop
 
     def run_loop_iteration(self, now: float) -> Iterator[Step]:
-        """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
+        """Run one iteration. The driver must perform the steps in order.
+
+        Clients may add or cancel requests between two steps. All other inputs must wait for the end of the iteration.
+        """
         self._paxos.tick(now)
         if now >= self._check_health_at:  # heartbeats and election timers wake the node often enough for this
             self._check_health_at = now + self._paxos.config.heartbeat_s / 2
@@ -192,7 +201,8 @@ class Replica:
     def _follow_leadership(self, change: LeadershipChanged, now: float) -> Iterator[Step]:
         """Do everything that a new leader, the loss of one or a new role calls for.
 
-        This precedes applying, which restarts the stopwatch by which leases detect an outage.
+        This precedes applying, because leases get a grace period after an outage, which is measured from the last
+        batch that was applied.
         """
         yield ReportLeadership(change)
         self._check_health_at = -inf  # so the next iteration, which sends to the new leader, follows at once
@@ -412,7 +422,7 @@ class Replica:
         return self._paxos.read_decided(start, Slot(self.store.applied_end))
 
     def time_ms(self) -> int:
-        """Return the Unix time that this node would stamp a batch with."""
+        """Return the Unix time that this node would write into a batch, to date its changes."""
         return 0 if self._clock is None else self._clock.now_ms(self.membership.configuration)
 
     def lease_remaining_s(self, lease_id: int, now: float) -> int:
@@ -449,9 +459,9 @@ class Replica:
             configurations: The configurations (member lists) in `store`, each with the slot from which it applies.
             latest_configuration: The newest configuration that is stored with the log.
             encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
-            encode_record: Serializes a record of the log for the store to carry.
+            encode_record: Serializes a record that the log has not synced, for `commit_state` to save with the state.
             log_bytes: Size of the log at start-up.
-            clock: The source of the stamps' times. Without one, they are unknown.
+            clock: The wall clock that dates changes. Without one, their times are unknown.
             downtime: Known if this node is the only voter, and was when it last proposed.
         """
         self._clock = clock

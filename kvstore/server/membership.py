@@ -33,7 +33,7 @@ from kvstore.system.threads import run_in_own_thread
 _PEER_GRACE_S: Final = 0.5
 
 
-class Membership(NamedTuple):
+class JoinedCluster(NamedTuple):
     """A node's place in its cluster.
 
     Attributes:
@@ -63,7 +63,7 @@ async def join_cluster(
     *,
     rng: Random,
     message_filter: MessageFilter | None,
-) -> AsyncIterator[Membership]:
+) -> AsyncIterator[JoinedCluster]:
     """Join or found a cluster unless the log names one, for as long as that takes. `port` shows what is awaited.
 
     Raises:
@@ -111,7 +111,7 @@ async def join_cluster(
         with reporting_bind_errors(config.listen_peer_flag):
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
-        yield Membership(cluster, is_new, transport, startup, start_id, clock)
+        yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ from kvstore.recovery.replica import SnapshotNeeded, recover_replica
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
-from kvstore.server.membership import Membership
+from kvstore.server.membership import JoinedCluster
 from kvstore.server.storage import Storage
 from kvstore.server.supervisor import Supervisor
 from kvstore.state.restore import bump_revision_after_restore
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 @asynccontextmanager
 async def recover(
-    config: ServerConfig, storage: Storage, membership: Membership, supervisor: Supervisor, rng: Random
+    config: ServerConfig, storage: Storage, membership: JoinedCluster, supervisor: Supervisor, rng: Random
 ) -> AsyncIterator[Replica]:
     """Recover the replica, and commit its state at the end. A node that is new or has lost its state fetches it first.
 

@@ -19,7 +19,7 @@ from kvstore.replica.replica import Replica
 from kvstore.server.advertise import notify_systemd_if_led
 from kvstore.server.client_port import ClientPort
 from kvstore.server.config import ServerConfig
-from kvstore.server.membership import Membership
+from kvstore.server.membership import JoinedCluster
 from kvstore.server.metrics import NodeMetrics
 from kvstore.server.node import Node
 from kvstore.server.peer_events import PeerEvents, monitor_leader_host
@@ -58,7 +58,7 @@ async def run_node(
     config: ServerConfig,
     replica: Replica,
     storage: Storage,
-    membership: Membership,
+    membership: JoinedCluster,
     port: ClientPort,
     *,
     audit: AuditLog,

@@ -1,15 +1,20 @@
 """A node from its start to its first put, and how it stops. `Server.start` is the whole sequence.
 
-Each step takes the results of earlier ones and returns a complete value. A step that acquires something is a context
+Each step takes the results of earlier ones and returns a new one. A step that acquires something is a context
 manager, so stopping is the same sequence backwards: the node drains its clients and ends its loop, commits its state,
 disconnects from its peers, and closes the client port and the databases.
 
 Once the node has started, a put goes this way:
 
 1. The frontend reads the call and hands it to its method, which `kvstore.api.kv` implements.
-2. The method turns it into a log entry and waits in `Node.write_all`, which gives the entry to the `Replica`.
+2. The method turns it into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the entry
+   to the `Replica`.
 3. The node loop (`kvstore.server.node`) runs the replica, which has Paxos decide the entry and applies it to the
    `Store`. The loop sends the messages and writes the log for it, and wakes the method with the result.
+
+The first put waits in the replica for two more things. One is a leader: the node hears from one, or campaigns when its
+timer fires (`kvstore.paxos.election`). The other is the node's *retry session*, by which the state machine recognizes
+a write that is sent twice. Opening it takes a slot of its own.
 """
 
 import logging
@@ -89,23 +94,26 @@ class Server:
         # From here on the probes answer, and clients are refused with the step that the node is at.
         port = await hold(open_client_port(config, storage, tls, supervisor, owns_process=self._owns_process))
 
-        # 2. The cluster is joined. A new node founds it with its peers, or asks to be added. Others read it in the log.
+        # 2. The cluster is joined. A new node founds it with its peers, or asks to be added. A restarted node finds its
+        # cluster in its log.
         membership = await hold(
             join_cluster(config, storage, port, tls, supervisor, rng=rng, message_filter=self._message_filter)
         )
         self._was_just_admitted = membership.is_new
 
-        # 3. The replica is recovered: Paxos gets back its promise and votes, and the store its position in the log.
+        # 3. The replica is recovered: Paxos gets its promise and votes from the log, and goes on from the slot that the
+        # state has reached. A node that has joined, or has lost its state, first fetches a snapshot.
         replica = await hold(recover(config, storage, membership, supervisor, rng))
 
         # 4. The node runs: its loop drives the replica, which exchanges messages with its peers, votes and may lead.
+        # Unless the node was shut down cleanly, this step first verifies the state.
         running = self.running = await hold(
             run_node(config, replica, storage, membership, port, audit=audit, supervisor=supervisor)
         )
         if not storage.is_verified:
             return  # the state is corrupt: the node runs only to raise the CORRUPT alarm, and then restarts
 
-        # 5. Clients are served.
+        # 5. Clients are served, once the node has compared its history with its peers'. Calls can wait for a leader.
         await prepare_to_serve(config, running, membership.transport)
         port.frontend.add_methods(running.methods)
         running.serving.set_start_step(None)

@@ -3,7 +3,7 @@
 The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
 same state hash, a running digest of all changes.
 
-Whoever opens the database holds the `Store`, and hands each other user one interface of it:
+Whoever opens the database holds the `Store`, as do the node and the replica. Their parts get one interface each:
 
 - `StoreReader`, in `kvstore.state.reader`, reads.
 - `StoreMaintainer` also commits, checkpoints and deletes rows. None of that changes a key or the state hash.
@@ -20,10 +20,12 @@ Each change of a key is a row of the table `revisions`. A row is deleted in four
    revision. A tombstone goes with the first compaction after its own revision. A compaction only records the revision,
    in the same slot on every node. A client asks for it, or the leader does (`kvstore.replica.storage.compaction`).
 3. *Garbage collection deletes it* (`collect_garbage`), on each node at its own pace. It waits for reads that still need
-   the row (`pin`), and for a snapshot that is being sent (`pause_garbage_collection`). A command that has to skip very
-   many compacted tombstones also collects some (`kvstore.state.cost_budget`).
-4. *A commit makes that final* (`commit_to_sqlite`). Until then other connections see the row, and a crash brings it
-   back to be collected again. After a power loss, that holds until the next checkpoint.
+   the row (`pin`), and if it can, for a snapshot that is being sent (`pause_garbage_collection`). Clients can hurry it
+   with a physical compaction or a defragmentation. Within a slot, only a command that has to skip very many compacted
+   tombstones collects some (`kvstore.state.cost_budget`).
+4. *A commit makes that final*: the next `commit_to_sqlite`, or the collection's own if no slot is uncommitted. Until
+   then other connections see the row, and a crash brings it back to be collected again. After a power loss, that holds
+   until the next checkpoint.
 
 New rows reuse the space. The file shrinks only at a checkpoint that follows a `vacuum`.
 """
@@ -117,7 +119,7 @@ _TRANSITIONS: Final = {
 """The phase that follows each legal event. Any other event is a bug in the caller, who must look at `phase` first."""
 
 WRITABLE_PHASES: Final = frozenset(phase for phase, events in _TRANSITIONS.items() if Event.WRITE in events)
-"""The phases in which a slot may begin and rows may be deleted."""
+"""The phases in which a slot may begin and background work may delete rows."""
 
 
 class StoreApplier(Protocol):
@@ -143,7 +145,8 @@ class StoreMaintainer(StoreReader):
         phase: Only the store changes it.
         sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
         durable_end: `applied_end` as of the last checkpoint. Earlier slots survive a power loss.
-        scattered_writes: What garbage collection and vacuuming have cost. Whoever sets its limit must clear it.
+        scattered_writes: Counts the pages that garbage collection and vacuuming have dirtied, which stop at its limit
+            so as not to hold up a slow disk. Whoever sets the limit must clear the count.
     """
 
     def __init__(self, limits: StateLimits, timers: StageTimers) -> None:
@@ -267,6 +270,9 @@ class StoreMaintainer(StoreReader):
 
         This and `vacuum` may be called in any phase, because clients ask for them. They delete only between slots.
 
+        Args:
+            ignore_pause: Collect even while a snapshot is sent, as a leader must that is running out of room.
+
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
@@ -316,7 +322,10 @@ class StoreMaintainer(StoreReader):
         return self._gc.has_garbage and (self._gc.is_blocked or self._is_garbage_collection_paused)
 
     def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
-        """Delete no row until `owner` resumes collection, or `size_in_use_bytes` exceeds `size_bytes_max`."""
+        """Ask that no row be deleted until `owner` resumes collection, or `size_in_use_bytes` exceeds `size_bytes_max`.
+
+        Urgent collection ignores this, so the owner must still watch `history_version`.
+        """
         self._gc.pause(owner, size_bytes_max=size_bytes_max)
 
     def resume_garbage_collection(self, owner: object) -> None:

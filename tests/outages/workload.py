@@ -175,7 +175,9 @@ class Workload:
         await self._repeat("renewals", name, renew, client, pause_s=1.0)
 
     async def _lock(self, client: AsyncClient[bytes]) -> None:
-        async with client.lock("lock", ttl=LOCK_TTL_S):
+        lock = client.lock("lock", ttl=LOCK_TTL_S)
+        lock._timeout_s *= 2  # one timeout covers a write and a read, each of which may need most of `CALL_TIMEOUT_S`
+        async with lock:
             await asyncio.sleep(self._rng.uniform(0.2, 1.2))
 
     async def _call_lock(self, client: AsyncClient[bytes]) -> None:

@@ -25,7 +25,6 @@ async def restart_when_quarantined(node: Node, serving: Serving, config: ServerC
     The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
     """
     corruption = await asyncio.shield(supervisor.corruption)
-    node.quarantine(corruption)
     logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
     mark_state_corrupt(config.data_dir)
     was_corrupt_before = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms.all()

@@ -79,6 +79,7 @@ async def run_node(
         election_timeout_s=config.election_timeout_ms / 1000,
         limits=NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes),
     )
+    supervisor.corruption_listeners.append(node.quarantine)
     node.add_apply_listener(transport.on_applied)  # before the watches, which are notified in order
     methods = all_methods(
         node,

@@ -77,10 +77,10 @@ async def open_storage(
     with ExitStack() as on_failure:
         on_failure.callback(log.abandon)  # the disk may be full
         is_verified = consume_shutdown_marker(log.directory.state)
+        files = DiskSnapshotFiles(log.directory.state, lambda: disk_space.available_bytes)
         timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
         connection, store = open_store(log, timers, after_crash=not is_verified)
         on_failure.pop_all()
-    files = DiskSnapshotFiles(log.directory.state, lambda: disk_space.available_bytes)
     storage = Storage(log, store, connection, files, disk_space, is_verified)
     try:
         with closing(store):

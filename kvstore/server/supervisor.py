@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeAlias
 
@@ -20,6 +20,7 @@ class Supervisor:
     Attributes:
         failure: Completes with the first reason why the node must exit or restart.
         corruption: Completes with the first finding that the state is corrupt.
+        corruption_listeners: Are called with that finding at once, before anything else can use the state.
         is_crashing: Whether the node is being ended without sending or writing anything more.
     """
 
@@ -27,6 +28,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.corruption: asyncio.Future[StateCorrupt] = loop.create_future()
+        self.corruption_listeners: list[Callable[[StateCorrupt], None]] = []
         self.is_crashing = False
         self._critical_tasks: list[asyncio.Task[None]] = []
 
@@ -39,6 +41,8 @@ class Supervisor:
         """Have the node quarantined."""
         if not self.corruption.done():
             self.corruption.set_result(error)
+            for listener in self.corruption_listeners:
+                listener(error)
 
     def crash(self) -> None:
         """Cancel the critical tasks, and have everything else released without a grace period."""

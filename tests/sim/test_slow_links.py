@@ -255,6 +255,19 @@ def test_leader_with_slow_links_hands_over_until_they_are_fast_again(priorities:
     assert world.leader() == (slow if priorities[0] == 2 else successor)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_s", [0.35, 0.4, 0.46, 0.48])
+def test_leadership_settles_if_the_preferred_voter_is_nearly_too_slow(delay_s: float) -> None:
+    cluster = Cluster.start(leader_priorities=(2, 1, 1))
+    world = cluster.world
+    world.run_for(4)
+    cluster.delay(1, delay_s)
+    world.run_for(10)
+    changes = collect_events(world, LeadershipChanged)
+    world.run_for(30)
+    assert not changes
+
+
 def test_leader_with_a_narrow_uplink_hands_over() -> None:
     cluster = Cluster.start()
     world = cluster.world

@@ -23,6 +23,7 @@ from kvstore.replica.leadership.health import VERDICTS, Fitness, is_joint_quorum
 from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
 CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
+_PROMPT_TIMEOUTS: Final = 0.75  # less than what makes a leader's links slow, or a successor could hand straight back
 _BACKOFF_MAX: Final = 64
 # Durations in election timeouts, which are multiplied by the backoff.
 _WAIT_TIMEOUTS: Final = 3
@@ -115,7 +116,7 @@ def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
 def _keeps_up(report: MemberReport, progress: ClusterProgress) -> bool:
     """Return whether a member has caught up and answers in time, which a leader with slow links cannot judge."""
     is_leader_slow = Impairment.SLOW_LINKS in MemberState.decode(progress.reports[progress.leader].context).impairments
-    is_prompt = is_leader_slow or report.round_trip_s <= progress.election_timeout_s
+    is_prompt = is_leader_slow or report.round_trip_s <= _PROMPT_TIMEOUTS * progress.election_timeout_s
     return is_prompt and report.lag_slots <= CAUGHT_UP_LAG_SLOTS_MAX
 
 

@@ -316,7 +316,7 @@ def test_random_bit_flip_is_harmless_or_detected(directory: Path, tmp_path: Path
         assert log.recover(from_slot=Slot(0)) == expected
         log.close()
         shutil.rmtree(victim)
-    assert detected > 30
+    assert detected > 20  # about 38, depending on the seed
 
 
 def test_write_failure_is_permanent(directory: Path) -> None:

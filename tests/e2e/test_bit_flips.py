@@ -15,7 +15,7 @@ from tests.waiting import WAIT_S
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KEYS = 40
-FLIPS = 9
+FLIPS = 18
 WRITES_PER_FLIP = 10
 RECOVERY_TIMEOUT_S = 5 * WAIT_S  # recovery may take several restarts
 

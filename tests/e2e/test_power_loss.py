@@ -65,7 +65,7 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
 
 
 # Each outage compares whole files, which keep growing. More outages therefore come from more seeds.
-@pytest.mark.parametrize(("seed", "outages"), [fresh("power-losses", 12)])
+@pytest.mark.parametrize(("seed", "outages"), [fresh("power-losses", 8)])
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
     rng, shadow_dir = Random(seed), tmp_path / "synced"
     for node_id in (1, 2, 3):

@@ -28,12 +28,14 @@ class Check:
     Attributes:
         tools: The make targets that install what it needs.
         is_alone: Whether it needs an idle machine, because it tests real timeouts.
+        tests_per_job: Splits a file whose tests take too long for one core.
     """
 
     name: str
     description: str
     tools: tuple[str, ...] = ()
     is_alone: bool = False
+    tests_per_job: int = sys.maxsize
 
 
 _ALL_TOOLS = ("tools", "tools-containers")
@@ -42,7 +44,7 @@ _ALL_TOOLS = ("tools", "tools-containers")
 CHECKS = (
     Check("floods", "One caller floods the leader, and nobody else is harmed", is_alone=True),
     Check("long-operations", "Deleting 200,000 keys costs no leader and no lock", ("tools",), is_alone=True),
-    Check("mutants", "Every deliberate bug is caught"),
+    Check("mutants", "Every deliberate bug is caught", tests_per_job=20),
     Check("soak", "Kills, partitions and replacements for a ninth of the budget; nothing may grow", ("tools",)),
     Check("deployments", "The chart, the image, Compose and systemd", _ALL_TOOLS),
     Check("benchmarks", "Each kind of benchmark runs, at a tiny size", _ALL_TOOLS),
@@ -87,12 +89,14 @@ def plan(checks: Sequence[Check], tests: Iterable[CollectedTest], *, budget_s: f
     jobs = [Job("tools", target, ("make", target), is_alone=True) for target in targets]
     for check in checks:
         options = [f"--soak-minutes={max(5, budget_s / 60 / 9):.0f}"] if check.name == "soak" else []
+        command = (_PYTHON, "-m", "pytest", "--durations=5", *options)
         own = [job for job in _commands(budget_s) if job.check == check.name]
         for (name, file, is_search), ids in sorted(groups.items()):
             if name == check.name:
                 label = file.removeprefix("tests/").removesuffix(".py").replace("/", ".") + "-fresh" * is_search
-                command = (_PYTHON, "-m", "pytest", "--durations=5", *options)
-                own.append(Job(name, label, command, tuple(ids), is_search=is_search, is_alone=check.is_alone))
+                for first in range(0, len(ids), check.tests_per_job):
+                    part, suffix = tuple(ids[first : first + check.tests_per_job]), f"+{first}" if first else ""
+                    own.append(Job(name, label + suffix, command, part, is_search=is_search, is_alone=check.is_alone))
         if not own:
             raise ValueError(f"the check {check.name!r} has neither tests nor commands")
         jobs += own

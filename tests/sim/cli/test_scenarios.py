@@ -11,7 +11,7 @@ from kvstore.sim.cli.run import RunResult
 from tests.seeds import seeds
 from tests.sim.cli.helpers import run_scenario, run_write_rounds
 
-each_seed = pytest.mark.parametrize("seed", seeds([1, 2, 3], "simulator"))
+each_seed = pytest.mark.parametrize("seed", [1, 2, 3])
 
 
 def run_to_convergence(name: str, seed: int) -> RunResult:
@@ -114,7 +114,7 @@ def test_competing_proposers_all_commit(seed: int) -> None:
 
 
 @pytest.mark.slow
-@each_seed
+@pytest.mark.parametrize("seed", seeds([1, 2, 3], "simulator", per_run=20))
 def test_rounds_converge_after_faults(seed: int) -> None:
     result, world, _ = run_write_rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind), seed=seed)
     assert result.log

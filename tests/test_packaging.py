@@ -7,6 +7,7 @@ from importlib.resources import files
 from pathlib import Path
 
 import kvclient
+import pytest
 import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -55,6 +56,7 @@ def test_client_distribution_agrees_with_the_full_one() -> None:
     assert CLIENT["tool"]["setuptools"]["package-data"].items() < FULL["tool"]["setuptools"]["package-data"].items()
 
 
+@pytest.mark.slow
 def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
     modules = set()
     for path in Path(kvclient.__file__).parent.rglob("*.py"):

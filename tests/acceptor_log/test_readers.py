@@ -166,6 +166,7 @@ def test_node_restarts_and_resets_under_a_reader(tmp_path: Path, open_reader) ->
     assert slots_after_restart(tmp_path) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renames", range(4))
 def test_failure_at_each_rename_loses_nothing(tmp_path: Path, open_reader, monkeypatch, renames: int) -> None:
     log = open_sqlite_acceptor_log(tmp_path)

@@ -115,6 +115,7 @@ def test_reset_keeps_old_database(directory: Path) -> None:
     assert (directory / "acceptor.db.damaged").read_bytes() == content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corrupt", CORRUPTIONS)
 def test_identity_survives_failure_of_each_rename(
     directory: Path, corrupt: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch

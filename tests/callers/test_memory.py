@@ -98,6 +98,7 @@ def test_connection_with_unread_responses_is_held_back_at_half_of_the_limit_and_
     assert not node.cut_off
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["a", "b", "", "out", "close"]) | st.integers(0, 500))))
 def test_limit_of_the_pool_is_kept_and_totals_add_up(steps):
     node = Node(memory_max=700)

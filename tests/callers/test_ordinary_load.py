@@ -418,6 +418,7 @@ async def test_slow_node_finishes_handshakes_before_it_begins_all_others(tmp_pat
     assert max(counts) < 75
 
 
+@pytest.mark.slow
 async def test_connection_is_not_displaced_while_its_handshake_waits_for_the_node(tmp_path, monkeypatch):
     queued, may_start = [], asyncio.Event()
 

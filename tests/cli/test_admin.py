@@ -70,6 +70,7 @@ def test_check_passes_on_intact_directory(directory: Path) -> None:
     assert all(item["ok"] for item in checks)
 
 
+@pytest.mark.slow
 def test_check_reports_progress_with_fixed_total(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(check, "_ROWS_PER_STEP", 1)  # report progress after every database row
     reports: list[tuple[int, int]] = []

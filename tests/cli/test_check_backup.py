@@ -94,6 +94,7 @@ def test_flipped_bit_or_truncation_fails(backup: Path, stride: int) -> None:
             assert not check(backup)["ok"], (offset, len(damaged))
 
 
+@pytest.mark.slow
 def test_other_files_fail_with_the_reason(backup: Path, tmp_path: Path) -> None:
     intact, database = backup.read_bytes(), (tmp_path / "state.db").read_bytes()
     etcd_snapshot = bytes(16) + bytes.fromhex("edda0ced02000000") + bytes(32_000)  # bbolt's magic and version
@@ -124,6 +125,7 @@ def test_full_disk_is_not_blamed_on_the_backup(backup: Path, monkeypatch: pytest
     assert (run.exit_code, "No space" in run.output) == (3, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fixture", sorted(RELEASES.rglob("*.tar.xz")), ids=lambda path: path.name)
 def test_backup_of_an_earlier_release_matches_its_data_directory(fixture: Path, tmp_path: Path) -> None:
     with tarfile.open(fixture) as tar:

@@ -81,6 +81,7 @@ def test_link_in_a_sticky_data_directory_is_not_followed(config_or_exit_status, 
     assert not any(elsewhere.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_mode", [0o700, 0o1777], ids=oct)
 @pytest.mark.parametrize("mode", [0o700, 0o755, 0o775, 0o2770, 0o777, 0o1777, 0o3777], ids=oct)
 def test_data_is_found_after_a_change_of_mode(config_or_exit_status, capfd, tmp_path, first_mode, mode):

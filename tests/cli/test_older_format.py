@@ -59,6 +59,7 @@ def test_kv_admin(old: Path, command: str) -> None:
     assert not new.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "flags"),
     [

@@ -72,6 +72,7 @@ def test_data_under_a_lock_name_is_an_error(kv, ttl):
     assert [entry.key for entry in kv.get("", prefix=True)] == [b"orders/17"]
 
 
+@pytest.mark.slow
 def test_locks_with_nested_names_are_separate(kv):
     election = kv.election("a")
     with kv.lock("a/b"):
@@ -305,6 +306,7 @@ def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
     assert [mirror.wait_for(revision, timeout=0), mirror.wait_for(2**62, timeout=0)] == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [None, 60])
 def test_compare_and_swap_matches_json_that_another_program_wrote(kv, ttl):
     documents = kv.namespace("", values=JSON)

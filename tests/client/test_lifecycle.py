@@ -41,6 +41,7 @@ def test_threads_share_a_client(server, connect):
     assert len(getattr(client, "_inner", client)._connections._pool.channels) == 1
 
 
+@pytest.mark.slow
 def test_concurrent_compare_and_swap_loses_no_increment(server, connect):
     client = connect(server.endpoint, timeout=WAIT_S)
     client.put("n", "0")

@@ -61,12 +61,14 @@ async def test_free_lock_takes_one_command_each_way(virtual_cluster, commands, k
         assert (commands, await client.list_leases()) == (["txn", "lease_revoke"], ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["semaphore", "reader"])
 async def test_second_holder_takes_one_command_too(virtual_cluster, commands, kind):
     async with AsyncClient(virtual_cluster.endpoints) as client, LOCKS[kind](client), LOCKS[kind](client):
         assert commands == ["txn", "txn"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [True, False])
 async def test_grants_show_in_neither_the_results_nor_the_limit_of_a_transaction(virtual_cluster, pipelined):
     puts = [Put(str(number), "v", ttl=TTL_S + number % 2) for number in range(129)]
@@ -117,6 +119,7 @@ async def test_acquisition_that_is_applied_after_its_timeout_is_undone(virtual_c
         assert (keys.count, keys.revision, await client.list_leases()) == (0, revision + 2, ())
 
 
+@pytest.mark.slow
 async def test_lock_that_expires_before_its_response_arrives_is_not_held(virtual_cluster, monkeypatch):
     run = ConnectionManager.run
 

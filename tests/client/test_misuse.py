@@ -236,6 +236,7 @@ def test_update_deletes_only_with_the_marker(client, values, old):
     assert not typed.get("", prefix=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [operator.gt, operator.lt])
 @pytest.mark.parametrize(
     ("values", "operand"),
@@ -301,6 +302,7 @@ def test_prefix_given_in_place_of_the_flag_does_not_select_every_key(client, nam
     assert client.get("other")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "kind"),
     [

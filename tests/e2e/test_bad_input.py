@@ -101,6 +101,7 @@ def test_request_size_limit(channel: grpc.Channel) -> None:
     assert call_rpc(channel, "KV/Range", get(b"large")).kvs[0].value == put_of_size(REQUEST_BYTES_MAX).value
 
 
+@pytest.mark.slow
 def test_grpc_message_size_limit(channel: grpc.Channel) -> None:
     code, text = error_of(channel, "KV/Put", put_of_size(8 * REQUEST_BYTES_MAX))
 
@@ -126,6 +127,7 @@ def test_invalid_kv_requests(channel: grpc.Channel) -> None:
     assert (len(inverted_range.kvs), inverted_range.count) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["KV/Put", "KV/Range", "KV/Txn", "Maintenance/Status", "Cluster/MemberList"])
 def test_malformed_protobuf(channel: grpc.Channel, method: str) -> None:
     # The first is an endless varint. The others end with a field header that announces more bytes than follow.
@@ -263,6 +265,7 @@ def test_malformed_peer_request(peer_channel: tuple[int, grpc.Channel], method: 
     assert (caught.value.code(), caught.value.details()) == (INVALID, f"malformed {method}Request")
 
 
+@pytest.mark.slow
 def test_health_service(channel: grpc.Channel) -> None:
     stub = health_pb2_grpc.HealthStub(channel)
 

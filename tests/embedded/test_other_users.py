@@ -56,6 +56,7 @@ def as_stranger(script: str, directory: Path) -> None:
     subprocess.run(["sh", "-ec", script], cwd=directory, check=True, **AS_STRANGER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTS)
 def test_planted_path_is_refused(public, plant):
     as_stranger(PLANTS[plant], public)
@@ -99,6 +100,7 @@ def archive_once(url: str) -> str:
     return " ".join(result.output.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["{}", "file://{}", "file:{}", "local://{}", "file://{}/", "file://{}/inner"])
 def test_archive_of_a_stranger_is_refused_however_it_is_spelled(public, form):
     as_stranger("mkdir -m 777 store", public)

@@ -119,6 +119,7 @@ async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: 
             await client.put("key", "after")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", [{"delay_s": 0.6}, {"bytes_per_s": _NARROW_BYTES_PER_S}], ids=["slow", "narrow"])
 async def test_leader_whose_own_links_are_slow_gives_way(links: dict[str, float], tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:

@@ -192,6 +192,7 @@ def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAccepto
     connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
 def test_log_is_truncated_if_it_lacks_an_applied_slot(
     log: SqliteAcceptorLog, slots: tuple[int, ...], first_slot: int

@@ -43,6 +43,7 @@ def test_plan_refuses_an_unknown_check_and_an_empty_one() -> None:
         plan(CHECKS, [], budget_s=60)
 
 
+@pytest.mark.slow
 def test_no_test_takes_a_seed_from_the_system_or_the_clock() -> None:
     pattern = re.compile(r"\bRandom\((\)|time\.|os\.)|SystemRandom|derandomize=")
     paths = set(ROOT.glob("tests/**/*.py")) - {ROOT / "tests/conftest.py", ROOT / "tests/release_check/test_checks.py"}

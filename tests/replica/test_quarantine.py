@@ -9,6 +9,7 @@ from kvstore.state.errors import StateCorrupt
 from tests.replica.cluster import Cluster, put
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("message_delays", range(5))
 def test_state_is_neither_used_nor_served(cluster: Cluster, role: str, message_delays: int) -> None:

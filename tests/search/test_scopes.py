@@ -16,6 +16,7 @@ def mutant(description: str) -> Mutant:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -54,6 +55,7 @@ def test_planted_bug_is_found(description: str, scope: str, invariant: str) -> N
     assert counterexample.violation.invariant == invariant, f"\n{counterexample}"
 
 
+@pytest.mark.slow
 def test_command_prints_a_shortest_counterexample() -> None:
     with mutant("counts the leader's own vote before it is durable").activate():
         result = CliRunner().invoke(main, ["run", "pipeline"])

@@ -148,6 +148,7 @@ async def test_read_that_finds_corruption_fails_and_quarantines(config: ServerCo
     await assert_quarantines(config, lambda _, channel: assert_unavailable(call(channel, *READS[kind]), "corrupt"))
 
 
+@pytest.mark.slow
 async def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
     corrupt(config)
     await assert_quarantines(

@@ -128,6 +128,7 @@ async def test_returning_follower_catches_up_without_an_election(cluster: Virtua
     assert (await cluster.settled(), cluster.node(leader).replica.promised) == (leader, ballot)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=5)
 async def test_minority_with_the_leader_cannot_read_or_write_and_catches_up(cluster: VirtualCluster) -> None:
     minority, majority = [cluster.leader, cluster.followers[0]], cluster.followers[1:]

@@ -55,6 +55,7 @@ async def test_node_publishes_its_name_and_urls_and_stop_is_idempotent(config: S
     assert is_free(str(config.listen_peer))
 
 
+@pytest.mark.slow
 async def test_stop_releases_nothing_that_a_later_step_needs(
     config: ServerConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,6 +68,7 @@ def test_file_or_live_socket_is_not_replaced(path):
     assert path.read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_socket_of_a_secured_node_needs_a_login(path):
     with (
         cluster_on(path, secure=True) as cluster,

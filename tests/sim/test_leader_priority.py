@@ -26,6 +26,7 @@ def settle(world: World, *, on: int) -> None:
     world.run_for(0.5)
 
 
+@pytest.mark.slow
 def test_leadership_settles_on_the_highest_priority_and_returns_to_it() -> None:
     world = start_world(nodes=5, leader_priorities=(1, 2, 1, 3, 0))
     settle(world, on=4)
@@ -48,6 +49,7 @@ def test_equal_priorities_cause_no_transfer() -> None:
     assert not elected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power_lost", [False, True])
 def test_priority_zero_lets_the_others_campaign_first(power_lost: bool) -> None:
     world = start_world(leader_priorities=(1, 1, 0))

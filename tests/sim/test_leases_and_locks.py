@@ -124,6 +124,7 @@ def test_waiter_key_survives_node_crash_until_lease_expires() -> None:
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds(seed: int) -> None:
     """A holder calls Lock again, and the node has no room for the read that follows the put."""

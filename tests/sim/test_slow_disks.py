@@ -60,6 +60,7 @@ def test_stalled_follower_serves_its_clients() -> None:
     assert (health.impairments, health.has_stepped_aside) == ((Impairment.STALLED_LOG,), False)
 
 
+@pytest.mark.slow
 def test_stalled_leader_serves_until_it_has_handed_over() -> None:
     world, leader = settled_world()
     before = highest_round(world)

@@ -179,6 +179,7 @@ def test_writes_are_forwarded_once_over_a_slow_link(puts: int, value_bytes: int)
     assert bottleneck.carried_bytes < 1.05 * size_bytes
 
 
+@pytest.mark.slow
 def test_follower_that_is_catching_up_forwards_a_write_once() -> None:
     cluster = Cluster.start()
     world = cluster.world
@@ -236,6 +237,7 @@ def test_slow_link_does_not_delay_a_later_election(seed: int) -> None:
     assert world.run_until(lambda: world.leader() not in (None, 1), within_s=world.config.recovery_timeout_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("priorities", [(1, 1, 1), (2, 1, 1)], ids=str)
 def test_leader_with_slow_links_hands_over_until_they_are_fast_again(priorities: tuple[int, ...]) -> None:
     cluster = Cluster.start(leader_priorities=priorities)
@@ -279,6 +281,7 @@ def test_leader_with_a_narrow_uplink_hands_over() -> None:
     cluster.finish([cluster.put(cluster.fast, 1)], within_s=0.1)
 
 
+@pytest.mark.slow
 def test_handovers_end_if_all_links_are_slow() -> None:
     cluster = Cluster.start()
     world = cluster.world
@@ -291,6 +294,7 @@ def test_handovers_end_if_all_links_are_slow() -> None:
     assert not changes
 
 
+@pytest.mark.slow
 def test_follower_that_falls_behind_sends_its_waiters_away() -> None:
     cluster = Cluster.start()
     world, health = cluster.world, cluster.world.machines[cluster.slow].replica.health

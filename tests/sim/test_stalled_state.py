@@ -105,6 +105,7 @@ def test_stalled_leader_hands_over_to_a_slow_follower_if_there_is_no_better() ->
         assert world.run_until(lambda: world.leader() in followers, within_s=4.0)
 
 
+@pytest.mark.slow
 def test_leader_whose_every_sync_stalls_briefly_hands_over() -> None:
     world = start_world()
     leader = wait_for_election(world)

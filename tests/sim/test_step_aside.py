@@ -84,6 +84,7 @@ def test_full_disk_stops_only_its_node(is_leader: bool) -> None:
     assert_recovers(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second_fault", ["full", "down"])
 def test_nospace_is_raised_while_no_quorum_has_room(second_fault: str) -> None:
     world = start_world()
@@ -142,6 +143,7 @@ def test_handovers_slow_down_if_every_leader_is_stuck() -> None:
     wait(world, lambda: bool(request.replies))
 
 
+@pytest.mark.slow
 def test_leader_with_a_slow_disk_hands_over() -> None:
     world = start_world()
     leader = wait_for_election(world)

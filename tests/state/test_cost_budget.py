@@ -129,6 +129,7 @@ def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
     assert is_rejected(run(store, txn(success=[put(b"big/%02d" % n, ignore_value=True) for n in range(18)])))
 
 
+@pytest.mark.slow
 def test_response_limit_is_exact(store):
     """The limit applies to `logical_size`: the bytes of keys and values, plus a fixed overhead for each pair."""
     pair_overhead = len(b"big/00") + ITEM_OVERHEAD_BYTES
@@ -168,6 +169,7 @@ def test_range_across_many_tombstones_returns_each_key_once(store, order, field,
     assert ([kv.key for kv in found.kvs], found.count, found.more) == (keys[: limit or None], 5000, bool(limit))
 
 
+@pytest.mark.slow
 def test_full_slot_accepts_only_small_commands(store):
     """The fifth response of 15 MB takes the slot past its limit of 64 MiB."""
     large = txn(success=[put(b"marker"), get(b"big/", b"big/15")])
@@ -209,6 +211,7 @@ def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
     assert units < 300_000
 
 
+@pytest.mark.slow
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
     _, read_in_same_slot = run_in_one_slot(store, compact(store.revision), fan_out(get(*DELETED)))
     assert is_rejected(read_in_same_slot)

@@ -68,6 +68,7 @@ def enter(store: Store, phase: Phase) -> None:
     assert store.phase is phase
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("phase", Phase)
 def test_no_call_commits_part_of_a_slot_or_writes_during_a_checkpoint(store, path, phase, call):

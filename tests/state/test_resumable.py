@@ -110,6 +110,7 @@ def test_a_half_applied_command_is_never_committed():
     assert visible_state(crash_and_reopen(store)) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps_before_writes", range(0, 24, 3))
 def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
     monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)

@@ -95,6 +95,7 @@ def test_nested_compares_see_the_state_before_the_whole_txn(store):
     assert response.responses[1].response_txn.responses[0].response_range.count == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compare", "holds"),
     [
@@ -218,6 +219,7 @@ def test_unknown_command_stops_the_replica(store):
     assert store.applied_end == 0, "no slot was applied"
 
 
+@pytest.mark.slow
 def test_range_delete_spans_pages(store):
     run_in_one_slot(store, *(put(b"%05d" % i) for i in range(5000)))
     assert run(store, delete(b"00001", b"\0")).deleted == 4999

@@ -70,6 +70,7 @@ def test_failed_start_releases_resources(tmp_path: Path) -> None:
         cluster.kill(1)
 
 
+@pytest.mark.slow
 def test_explicit_directory_keeps_data(tmp_path: Path) -> None:
     cluster = InProcessCluster(tmp_path / "cluster", nodes=1)
     with cluster, client_of(cluster) as client:

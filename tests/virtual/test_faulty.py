@@ -26,6 +26,7 @@ async def test_only_a_power_loss_discards_what_is_not_synced(loses_power: bool, 
         assert keys == ([b"synced"] if loses_power else [b"synced", b"unsynced"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pause", "cut", "delay"])
 async def test_call_waits_for_the_end_of_a_fault(fault: str, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path, nodes=1) as cluster:

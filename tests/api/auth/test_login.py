@@ -25,6 +25,7 @@ from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
 
+@pytest.mark.slow
 async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
     async with secured_node(tmp_path / "audit") as node:
         await node.call("root", "UserChangePassword", name="alice", password="hunter2")

@@ -72,6 +72,7 @@ SLOW_SENDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("start", "drip"), SLOW_SENDERS.values(), ids=SLOW_SENDERS)
 async def test_slow_sender_is_disconnected(monkeypatch, start, drip):
     monkeypatch.setattr(connection, "REQUEST_TIMEOUT_S", 0.1)

@@ -50,6 +50,7 @@ async def test_unknown_method_is_unimplemented(path):
         assert code is grpc.StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [code for code in Code if code is not Code.OK])
 async def test_api_error_becomes_grpc_status(code):
     async def reject(request, context):

@@ -33,6 +33,7 @@ def fill(replica: FakeReplica, keys: int = 8) -> FakeReplica:
     return replica
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"limit": 7}, {"sort_target": RangeRequest.MOD, "sort_order": RangeRequest.DESCEND}]
 )

@@ -26,6 +26,7 @@ async def read_pages(server: Server, request: RangeRequest) -> list[RangeRespons
     return [RangeStreamResponse.FromString(data).range_response async for data in stream]
 
 
+@pytest.mark.slow
 async def test_merged_pages_equal_range() -> None:
     async with serve() as server:
         fill(server.replica)

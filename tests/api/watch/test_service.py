@@ -190,6 +190,7 @@ async def test_watch_that_asked_for_no_progress_gets_only_events(user_agent):
     await call.close()
 
 
+@pytest.mark.slow
 async def test_unread_responses_block_further_requests():
     node = Node()
     call = node.call()

@@ -76,6 +76,7 @@ def test_rollback_is_one_write_that_spares_leased_keys_and_can_be_undone(client)
     assert contents(client) == before
 
 
+@pytest.mark.slow
 def test_rollback_writes_nothing_if_the_prefix_changed_after_the_preview(client, monkeypatch):
     def assert_conflict(method, *arguments, **options):
         client.put("a/same", "1")
@@ -147,6 +148,7 @@ def address():
         yield cluster.endpoints[0]
 
 
+@pytest.mark.slow
 def test_ordinary_permissions_apply(address):
     with Client(address, timeout=WAIT_S) as root:
         root.put("secret", "x")
@@ -204,6 +206,7 @@ def test_moments_are_times_or_durations_and_errors_name_the_span(address):
         assert next(client.history("k")) == second
 
 
+@pytest.mark.slow
 def test_a_time_is_accepted_wherever_a_revision_is(connect, address):
     client = connect(address)
     first, second, third = put_apart(client, "1", "2", "3")
@@ -285,6 +288,7 @@ def test_parse_moment():
             parse_moment(text)
 
 
+@pytest.mark.slow
 def test_command_line_takes_moments(address, monkeypatch):
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=address, KV_TIMEOUT=str(WAIT_S))
     with Client(address, timeout=WAIT_S) as client:
@@ -302,6 +306,7 @@ def test_command_line_takes_moments(address, monkeypatch):
     assert "compacted" in cli("get", "k", "--rev", "3").err
 
 
+@pytest.mark.slow
 def test_commands_take_an_exact_key_unless_told_otherwise(address, monkeypatch):
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=address)
     for key in ("limit", "limit_burst"):
@@ -314,6 +319,7 @@ def test_commands_take_an_exact_key_unless_told_otherwise(address, monkeypatch):
     assert cli.ok("get", "--prefix", "", "--keys-only") == b"limit_burst\n"
 
 
+@pytest.mark.slow
 def test_command_line_escapes_values_and_asks_before_a_rollback(address, monkeypatch):
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=address, KV_TIMEOUT=str(WAIT_S))
     cli.ok("put", "k", "-", stdin=b"a\nb")

@@ -124,6 +124,7 @@ async def test_lease_loss_cancels_the_async_block(endpoint):
         assert steps == ["revoked"]
 
 
+@pytest.mark.slow
 async def test_put_with_ttl_expires(endpoint):
     async with AsyncClient(endpoint) as client, client.watch("session", start_revision=3) as watch:
         await client.put("session", "ada", ttl=5)  # revision 2
@@ -267,6 +268,7 @@ async def test_rewriting_keys_with_a_long_ttl_does_not_fill_the_store(virtual_cl
     assert not await client.list_leases()
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1, max_request_bytes=4 << 20)
 async def test_lease_for_a_ttl_ends_with_a_value_that_is_too_large_for_a_batch(virtual_cluster):
     client = virtual_cluster.client()

@@ -16,6 +16,7 @@ def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
     return Member(member_id=1, name="name", peer_urls=(), client_urls=(f"http://{endpoint}",), is_learner=is_learner)
 
 
+@pytest.mark.slow
 def test_learner_is_added_updated_and_removed(connect, endpoint):
     client = connect(endpoint, timeout=WAIT_S)
     added = client.cluster.add_member("127.0.0.1:1", learner=True)

@@ -20,6 +20,7 @@ def cli(monkeypatch, endpoint) -> CliRunner:
     return CliRunner(monkeypatch, KV_ENDPOINTS=endpoint, KV_TIMEOUT=str(WAIT_S))
 
 
+@pytest.mark.slow
 def test_users_roles_and_permissions(cli):
     cli.ok("user", "add", "web", "--no-password")
     cli.ok("role", "add", "shop")

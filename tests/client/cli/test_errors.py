@@ -106,6 +106,7 @@ def test_options_override_environment_variables(monkeypatch, server):
     assert (result.code, "KV_ENDPOINTS" in error_line(result.err)) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "output"),
     [
@@ -218,6 +219,7 @@ def test_http2_error_prints_only_one_line(cli):
     error_line(result.err)  # asserts that there is exactly one line
 
 
+@pytest.mark.slow
 def test_broken_pipe_exits_silently_with_141(cli):
     cli.ok("put", "a", "x" * 1_000_000)
     read_fd, write_fd = os.pipe()

@@ -59,6 +59,7 @@ def test_watch_prints_changes_until_interrupted(start_cli, client):
     assert (watch.wait(WAIT_S), watch.stderr.read()) == (-signal.SIGINT, "")
 
 
+@pytest.mark.slow
 def test_watch_json(start_cli, client):
     client.put("a", "one")
     client.delete("a")

@@ -47,6 +47,7 @@ def test_prefix_range(prefix, key):
     assert contains(prefix_range(prefix), key) == key.startswith(prefix)
 
 
+@pytest.mark.slow
 @given(start=KEYS | st.just(b""), end=st.none() | KEYS.filter(lambda key: key != b"\0"), key=KEYS)
 def test_bounded_range(start, end, key):
     assert contains(bounded_range(start, end), key) == (start <= key and (end is None or key < end))

@@ -209,6 +209,7 @@ def test_ipv6(server, loop):
     assert server.proposed_writes == 1
 
 
+@pytest.mark.slow
 def test_unread_watch_does_not_block_large_messages(client):
     values = [os.urandom(1_000_000) for _ in range(6)]
     with client.watch("", prefix=True) as watch:

@@ -233,6 +233,7 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
         await app.put("b", "1")
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 async def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login(virtual_cluster):
     direct = virtual_cluster.endpoint(1)

@@ -78,6 +78,7 @@ def connect(connect):
     return partial(connect, pipelined=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [TIMED_OUT, LEADER_CHANGED, Reject(StatusCode.INTERNAL, "internal error"), Respond(b"\xff\xff")]
 )
@@ -91,6 +92,7 @@ def test_write_with_unknown_outcome_is_sent_once(connect, fault):
             assert "write outcome is unknown" in str(error.value)
 
 
+@pytest.mark.slow
 def test_write_is_not_retried_after_transport_fault(connect, server):
     for name, fault in FAULTS.items():
         with raw_server(fault) as broken:

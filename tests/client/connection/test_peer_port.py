@@ -33,6 +33,7 @@ async def test_login_goes_to_the_client_port(virtual_cluster: VirtualCluster) ->
         await client.put("key", "value")
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: VirtualCluster) -> None:
     """At the client's end of a tunnel, that port may belong to another cluster."""

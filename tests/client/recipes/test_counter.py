@@ -43,6 +43,7 @@ async def test_counter_with_a_ttl_counts_in_fixed_windows(virtual_cluster, pipel
             assert await client.list_leases() == ()
 
 
+@pytest.mark.slow
 def test_errors_change_nothing(client) -> None:
     for value in ("", "ten", "1.5", " 1", "1\n", "+1", "1_0", "\u0661", str(INT64_MAX + 1), "1" * 5000):
         client.put("n", value)

@@ -362,6 +362,7 @@ async def test_lock_is_lost_if_its_key_is_created_again(virtual_cluster):
     assert await lock.wait_until_lost(timeout=RENEWAL_S + ROUND_TRIPS_S)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
 @pytest.mark.parametrize("kind", ["lease", "member"])

@@ -19,6 +19,7 @@ def queue_length(client, name: str) -> int:
     return client.get(f"{name}/", prefix=True, count_only=True).count
 
 
+@pytest.mark.slow
 def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
     holders, tokens = [], []
 

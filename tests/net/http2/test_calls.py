@@ -286,6 +286,7 @@ def test_receive_window_is_replenished_only_by_consume():
     assert len(pair.events) < 120
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40), max_size=6), st.lists(st.integers(1, 60), min_size=1), st.data())
 def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list[int], data: st.DataObject) -> None:
     raw = b"".join(map(grpc_message, sent))
@@ -329,6 +330,7 @@ def test_stream_window_goes_negative_while_connection_is_blocked():
     assert pair.messages(call) == [bytes(90_000)]
 
 
+@pytest.mark.slow
 def test_empty_messages_use_up_the_receive_window():
     pair = ClientServerPair()
     call = pair.call(end=False)

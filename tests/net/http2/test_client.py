@@ -1,5 +1,6 @@
 """`ClientCall` against the h2 library. tests/peers/transport/test_link.py also runs it against grpcio's server."""
 
+import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived
@@ -43,6 +44,7 @@ FRAMES = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(FRAMES))
 def test_arbitrary_frames_raise_nothing(frames):
     call = ClientCall("/a/b", authority="h:1", scheme="http")

@@ -139,6 +139,7 @@ def test_stalled_reader_needs_no_disk_space_and_delays_no_checkpoint(store: Stor
     assert path.with_name("state.db-wal").stat().st_size < 8 << 20
 
 
+@pytest.mark.slow
 def test_frames_stay_small_when_large_values_follow_small_ones(store: Store, path: Path) -> None:
     put_large_values(store, 10)
     frames = read_frames(store, path, frame_rows_max=1000)

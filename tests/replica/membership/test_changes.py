@@ -161,6 +161,7 @@ def test_second_change_in_flight_is_refused() -> None:
     assert cluster.change(AddMember("second:2380"), via=2).refusal.reason is RefusalReason.IN_PROGRESS
 
 
+@pytest.mark.slow
 def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
     cluster = Cluster()
     cluster.add_node(4, is_learner=True)

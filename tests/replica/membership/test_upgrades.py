@@ -99,6 +99,7 @@ def test_rules_change_at_one_slot_whenever_the_leader_fails(cluster: Cluster, wr
     assert versions(cluster) == {NEW}
 
 
+@pytest.mark.slow
 def test_member_that_was_stopped_for_a_rollback_keeps_the_version_down(cluster: Cluster) -> None:
     cluster.change(AddMember("node5:2380"))  # never starts, and so does not count
     for node in NODES:
@@ -111,6 +112,7 @@ def test_member_that_was_stopped_for_a_rollback_keeps_the_version_down(cluster: 
     assert cluster.change(RaiseVersion(NEW)).configuration.version == NEW
 
 
+@pytest.mark.slow
 def test_old_release_can_join_while_the_upgrade_is_pending(cluster: Cluster) -> None:
     for node in NODES:
         restart(cluster, node, NEW)
@@ -130,6 +132,7 @@ def test_version_rises_by_itself_only_if_no_member_holds_it(cluster: Cluster) ->
     assert versions(cluster) == {NEW}
 
 
+@pytest.mark.slow
 def test_pending_upgrade_causes_no_work(cluster: Cluster) -> None:
     for node in NODES:
         restart(cluster, node, NEW)

@@ -219,6 +219,7 @@ def test_leader_that_installed_a_snapshot_keeps_the_deadline() -> None:
     assert TTL_S <= cluster.now - granted_at < TTL_S + 2
 
 
+@pytest.mark.slow
 def test_many_leases_expire_together_and_cost_nothing_while_they_wait(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     for lease_id in range(1, 601):

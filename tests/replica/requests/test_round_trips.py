@@ -19,6 +19,7 @@ def count_delays(cluster: Cluster, is_done: Callable[[], bool]) -> int:
     raise AssertionError("the request was not answered")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "index", "delays"), [(3, 0, 2), (3, 1, 2), (2, 1, 2), (5, 0, 2), (5, 1, 4)])
 def test_message_delays_of_a_put_and_a_get(size: int, index: int, delays: int) -> None:
     cluster = Cluster(size)

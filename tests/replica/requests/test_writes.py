@@ -281,6 +281,7 @@ def test_oversized_forward_fits_an_empty_queue() -> None:
     assert pipeline.try_queue_forward(make_forward(2, 4))
 
 
+@pytest.mark.slow
 def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -> None:
     cluster.crash(2)
     cluster.crash(3)

@@ -57,6 +57,7 @@ def test_fired_min_fails_on_low_coverage() -> None:
     assert "insufficient coverage: crash fired" in output
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(1, 40)), st.sets(st.integers(1, 40)))
 def test_minimize_keeps_only_required_faults(required: set[int], extra: set[int]) -> None:
     """The integers are fault ids, and a run fails whenever it includes all of the `required` faults."""

@@ -58,6 +58,7 @@ def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:
     assert result.leader_changes <= 1
 
 
+@pytest.mark.slow
 def test_command_detects_broken_elections(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "quorum-loss, 5 nodes" in kv_sim("connectivity --graph quorum-loss")
     monkeypatch.setattr(Follower, "_campaign_if_pre_vote_won", lambda _self, _now: None)

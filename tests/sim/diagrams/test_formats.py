@@ -34,6 +34,7 @@ def test_svg_has_tooltip_for_every_message(recording: Recording) -> None:
             assert any(arrow.detail in text and f"{arrow.sender} → {arrow.to}" in text for text in tooltips), arrow
 
 
+@pytest.mark.slow
 def test_labels_are_complete(recording: Recording) -> None:
     # A placement gives one point of the timeline its position and a label, which is wrapped into lines.
     for placement in Layout(recording).placements:
@@ -82,6 +83,7 @@ def test_trace_attributes_effects_to_messages() -> None:
     assert trace.count("(chosen)") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes_while_joining", [False, True])
 def test_node_that_rejoins_with_an_empty_disk_is_drawn_as_running(crashes_while_joining: bool) -> None:
     cluster = ScriptedCluster(seed=1, config=config_for_readable_traces(nodes=3))

@@ -39,6 +39,7 @@ CONDITIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cause", "failing"), CONDITIONS.values(), ids=CONDITIONS)
 async def test_probes_report_the_condition_without_writing(cause, failing):
     async with serve() as server:

@@ -87,9 +87,7 @@ def cluster(request) -> Iterator[InProcessCluster]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "rounds"), [(3, 3), pytest.param(40, 40, marks=pytest.mark.slow), fresh("fuzzers", 40)]
-)
+@pytest.mark.parametrize(("seed", "rounds"), [(3, 3), (40, 40), fresh("fuzzers", 40)])
 def test_random_session_messages_leave_every_node_serving(cluster: InProcessCluster, seed: int, rounds: int) -> None:
     rng = Random(seed)
     sessions: list[Open] = []

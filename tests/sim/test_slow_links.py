@@ -94,9 +94,9 @@ def heartbeat_delay_s(deliveries: list[MessageDelivered]) -> float:
 @pytest.mark.parametrize(
     ("behind", "link", "queue_s", "writes", "value_bytes", "settings"),
     [
-        pytest.param(20 * MB, 24 * MBIT, 0.4, 7 * MBIT, 100_000, {}, id="24 Mbit/s", marks=pytest.mark.slow),
+        pytest.param(20 * MB, 24 * MBIT, 0.4, 7 * MBIT, 100_000, {}, id="24 Mbit/s"),
         pytest.param(2 * MB, 2 * MBIT, 5.0, 0.5 * MBIT, 10_000, {}, id="long queue"),
-        pytest.param(2 * MB, 8 * MBIT, 0.02, 5 * MBIT, 20_000, {}, id="short queue", marks=pytest.mark.slow),
+        pytest.param(2 * MB, 8 * MBIT, 0.02, 5 * MBIT, 20_000, {}, id="short queue"),
         pytest.param(7 * MB, 4 * MBIT, 0.4, 1 * MBIT, 1_400_000, {}, id="large values"),
         pytest.param(
             4 * MB,
@@ -106,11 +106,8 @@ def heartbeat_delay_s(deliveries: list[MessageDelivered]) -> float:
             20_000,
             {"cached_slots_max": 8},
             id="beyond the lookahead",
-            marks=pytest.mark.slow,
         ),
-        pytest.param(
-            8 * MB, 8 * MBIT, 0.4, 1 * MBIT, 50_000, {"latency_s": 0.05}, id="distant", marks=pytest.mark.slow
-        ),
+        pytest.param(8 * MB, 8 * MBIT, 0.4, 1 * MBIT, 50_000, {"latency_s": 0.05}, id="distant"),
     ],
 )
 def test_follower_catches_up_with_little_sent_twice(

@@ -54,9 +54,9 @@ def megabytes_carried(proxies: list[TcpProxy]) -> float:
 @pytest.mark.parametrize(
     ("megabytes", "bytes_per_s", "timeout_s"),
     [
-        pytest.param(24, 2 * MB, 40, marks=pytest.mark.slow),
+        (24, 2 * MB, 40),
         (2, MB / 4, 10),
-        pytest.param(1, 40_000, 30, marks=pytest.mark.slow),
+        (1, 40_000, 30),
     ],
 )
 async def test_list_is_sent_once(virtual_cluster, pipelined, megabytes, bytes_per_s, timeout_s):

@@ -67,8 +67,8 @@ def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:
     [
         (_nondeterministic_hash, "Determinism"),
         (_commit_without_applied_end, "Atomic apply"),
-        pytest.param(_drop_prev_kv, "Linearizability", marks=pytest.mark.slow),
-        pytest.param(_never_campaign, "Liveness", marks=pytest.mark.slow),
+        (_drop_prev_kv, "Linearizability"),
+        (_never_campaign, "Liveness"),
         (_raise_in_apply, "Assertions"),
     ],
 )

@@ -60,7 +60,8 @@ Examples:
 
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
 configuration file. Repeating a flag that takes a list extends the list. The exit status is 0 after SIGTERM, SIGINT or
-removal from the cluster, 1 after a fatal error, and 2 if the settings or the data directory prevent the start."""
+removal from the cluster, 1 after a fatal error, and 2 if the settings, the data directory or an earlier removal prevent
+the start."""
 
 
 class _SectionedCommand(click.Command):

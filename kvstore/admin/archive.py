@@ -403,9 +403,8 @@ class Archive:
                         epoch = _apply(store, encoded, epoch, revision)
                     except UnknownCommand as error:
                         raise _Unreplayable(
-                            f"{location.describe(file.name)} is intact, but this release cannot apply its slot "
-                            f"{store.applied_end}; restore with --to {store.revision}, from a later base, or with the "
-                            "release that wrote it"
+                            f"{location.describe(file.name)} is intact, but {error.problem}; restore with "
+                            f"--to {store.revision}, from a later base, or with the release that wrote it"
                         ) from error
                     while store.collect_garbage(rows_max=_GARBAGE_ROWS):  # as a node does, to need no more room
                         pass

@@ -14,6 +14,11 @@ from kvproto.etcd.rpc_pb2 import TxnRequest
 
 LAST_VERSION_WITH_STEPS: Final = 11
 _FIELD_NUMBER: Final = 37  # reserved in `RequestOp`
+REMEDY: Final = (
+    "start the cluster with that build, stop the queue's clients, let every node catch up, stop the nodes with "
+    "SIGTERM, and upgrade again; if a majority already runs this release, run `kv-admin rebuild --log` on this "
+    "directory"
+)
 
 
 def has_step(txn: TxnRequest) -> bool:
@@ -37,10 +42,11 @@ def any_step_in(batches: Iterable[CommandBatch]) -> bool:
     return False
 
 
+def problem(slot: int) -> str:
+    """Return why `slot` cannot be applied."""
+    return f"slot {slot} holds a queue step, which only the build that wrote it can apply"
+
+
 def refusal(slot: int) -> str:
     """Return the error message for a step in a node's log."""
-    return (
-        f"slot {slot} holds a queue step, which only the build that wrote it can apply. Start "
-        "the cluster with that build, stop the queue's clients, let every node catch up, stop the nodes with SIGTERM, "
-        "and upgrade again; if a majority already runs this release, run `kv-admin rebuild --log` on this directory"
-    )
+    return f"{problem(slot)}: {REMEDY}"

@@ -106,7 +106,7 @@ class Executor:
             yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
             return cached
         if self.version <= queue_steps.LAST_VERSION_WITH_STEPS and queue_steps.has_step(entry.txn):
-            raise UnknownCommand(queue_steps.refusal(slot))
+            raise UnknownCommand(queue_steps.problem(slot), queue_steps.REMEDY)
         result: CommandResult | EncodedTxnResponse
         try:
             if self._auth.is_enabled:
@@ -211,7 +211,7 @@ class Executor:
             case "expire_sessions":
                 return self._sessions.expire(entry.expire_sessions.unused_since_slot)
             case unknown:
-                raise UnknownCommand(f"slot {slot} contains an unknown command ({unknown}): upgrade this node")
+                raise UnknownCommand(f"slot {slot} contains an unknown command ({unknown})")
 
     def _header(self) -> ResponseHeader:
         return ResponseHeader(revision=self._keyspace.revision)

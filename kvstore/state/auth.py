@@ -283,7 +283,7 @@ class Auth:
         change = command.WhichOneof("change")
         match change:
             case None:
-                raise UnknownCommand("the log contains an unknown auth command: upgrade this node")
+                raise UnknownCommand("the log contains an unknown auth command")
             case "store_token":
                 self._store_token(command.store_token, credential)
                 return

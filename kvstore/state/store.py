@@ -472,8 +472,7 @@ class Store(StoreMaintainer):
         version, origin = batch.version, batch.origin
         if version > LATEST_CLUSTER_VERSION:
             raise UnknownCommand(
-                f"slot {slot} needs cluster version {version}, but this release supports {LATEST_CLUSTER_VERSION}: "
-                "upgrade this node"
+                f"slot {slot} needs cluster version {version}, but this release supports {LATEST_CLUSTER_VERSION}"
             )
         self._budget.begin_slot()
         self._leases.clock.advance(slot, origin)

@@ -116,6 +116,7 @@ def random_requests(rng: Random, *, revision: int) -> list[Message]:
 
 
 async def compare(endpoints: list[str], *, seeds: range) -> None:
+    compacted = 0
     for seed in seeds:
         theirs, ours = servers = [WatchStream(endpoint) for endpoint in endpoints]
         for request in random_requests(Random(seed), revision=await theirs.revision()):
@@ -123,6 +124,10 @@ async def compare(endpoints: list[str], *, seeds: range) -> None:
                 await wait_for_same_events(ours, theirs)  # events in flight would make the result depend on timing
             if isinstance(request, rpc.WatchRequest) and watch_id_of(request) in theirs.compacted:
                 continue  # etcd remembers the ids of watches that a compaction has ended
+            if isinstance(request, rpc.CompactionRequest) and request.revision <= await theirs.revision():
+                compacted = max(compacted, request.revision)
+            if isinstance(request, rpc.WatchRequest) and is_of_one_key_before(compacted, request.create_request):
+                continue  # unlike etcd, kvstore serves this watch if the key has not changed in the compacted part
             for server in servers:
                 if isinstance(request, rpc.WatchRequest):
                     await server.send(request)
@@ -132,6 +137,10 @@ async def compare(endpoints: list[str], *, seeds: range) -> None:
         await wait_for_same_events(ours, theirs)
         for server in servers:
             await server.close()
+
+
+def is_of_one_key_before(revision: int, create: rpc.WatchCreateRequest) -> bool:
+    return not create.range_end and 0 < create.start_revision < revision
 
 
 def watch_id_of(request: rpc.WatchRequest) -> int:

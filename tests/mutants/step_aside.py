@@ -141,6 +141,11 @@ MUTANTS: Final = (
         test=f"{_STALLS}::test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader",
     ),
     Mutant(
+        "rejects pre-votes for a leader whose log has stalled",
+        Edit(Replica.receive, "self._paxos.on_link_lost(self.leader, now)", "pass"),
+        test=f"{_STALLS}::test_leader_with_a_stalled_log_is_replaced_by_voters_that_it_cannot_reach",
+    ),
+    Mutant(
         "fills the free slots with no-ops ahead of the writes",
         Edit(
             Coordinator._serve,

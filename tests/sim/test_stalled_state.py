@@ -193,3 +193,16 @@ def test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader() ->
     wait(world, lambda: sick.status().leader == successor.acceptor_id)
     world.isolate(sick.id)
     assert world.run_until(lambda: sick.status().leader is None, within_s=2.5 * world.config.election_timeout_s)
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_leader_with_a_stalled_log_is_replaced_by_voters_that_it_cannot_reach(nodes: int) -> None:
+    world = start_world(nodes=nodes)
+    leader = wait_for_election(world)
+    followers = [node for node in world.machine_ids if node != leader]
+    write(world, followers[-1], b"k", b"opens the node's retry session")
+    for node in followers[: nodes // 2]:
+        world.cut(leader, node)
+        world.cut(node, leader)
+    slow_down(world, leader, sync_s=1000.0)
+    assert_written_soon(world, followers[-1], within_s=4.0)

@@ -1,7 +1,8 @@
 """Who should lead. Paxos elects any voter; the winner then hands over when a caught-up voter is fitter.
 
 Voters are ordered by their `Fitness`, and then by priority. Elections ignore both, so that a preferred node that is
-down delays nobody. The working voters must be a quorum, or the successor could not win.
+down delays nobody. The working voters must be a quorum, or the successor could not win. A leader that is cut off from
+some cannot know that, so while it is no working voter itself, its followers also grant pre-votes (`Replica.receive`).
 
 How long the other voter must have been fitter depends on what waiting costs:
 

@@ -151,6 +151,11 @@ class Health:
         if heartbeat.ballot == self._paxos.ballot:
             self._leader_context, self._announced_end = heartbeat.context, heartbeat.decided_end
 
+    @property
+    def is_leader_working(self) -> bool:
+        """Whether the latest leader, by its own report, counts as a working voter."""
+        return judge(MemberState.decode(self._leader_context).impairments).votes
+
     def check_disk(self, now: float, *, syncing_since: float, checkpointing_since: float, is_backlogged: bool) -> None:
         """Look for stalls, given when the log's sync and the state's checkpoint began (inf if none is under way)."""
         stalled_before = now - self._timeout_s

@@ -298,7 +298,8 @@ class History:
             for lease in holding.keys() - believed:
                 wrong["held by nobody", lease] = RENEWAL_S + TTL_S + 2 if lease in self.deposed else 0
             if len(leases) > len(self.workers):
-                wrong["more leases than workers"] = 0
+                # A deposed holder stops renewing. If it leaves a TTL later, it lets the server end the lease.
+                wrong["more leases than workers"] = 2 if self.deposed.intersection(leases) else 0
         self.wrong_since = {problem: self.wrong_since.get(problem, now()) for problem in wrong}
         for problem, allowed_s in wrong.items():
             assert began_at - self.wrong_since[problem] <= allowed_s + ROUND_TRIPS_S, problem

@@ -15,25 +15,34 @@ from kvstore.paxos.types import AcceptorId, Payload
 from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.messages import StateDigest
 from kvstore.replica.requests.router import Router
-from kvstore.replica.requests.writes import Proposals
+from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.replica.steps import ClientResponse, StateQuarantined, Step
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
 
 
 class Quarantine:
-    """Stands in for the three parts of the loop that use the store. `alarm` is the node's queued CORRUPT alarm."""
+    """Stands in for the three parts of the loop that use the store. Proposes `alarm`, the node's CORRUPT alarm."""
 
     def __init__(
-        self, reason: StateCorrupt, alarm: Entry, *, router: Router, proposals: Proposals, membership: Membership
+        self,
+        reason: StateCorrupt,
+        alarm: Entry,
+        *,
+        writes: WritePipeline,
+        router: Router,
+        proposals: Proposals,
+        membership: Membership,
     ) -> None:
         self._reason = reason
-        self._alarm = alarm.alarm
+        self._alarm = alarm
+        self._writes = writes
         self._router = router
         self._proposals = proposals
         self._membership = membership
         self._is_alarm_decided = False
         self._reports = [StateQuarantined(reason, alarm_decided=False)]
+        writes.submit_without_deduplication(alarm)
 
     def next_deadline(self) -> float:
         """Return when there is something to report or to forward again."""
@@ -63,7 +72,7 @@ class Quarantine:
         self._membership.adopt_newest_configuration()
         batches = (decode_batch(slot.value.data) for slot in decided if isinstance(slot.value, Payload))
         alarms = (entry.alarm for batch in batches for entry in batch.entries)
-        if not self._is_alarm_decided and self._alarm in alarms:
+        if not self._is_alarm_decided and self._alarm.alarm in alarms:
             self._is_alarm_decided = True
             self._reports.append(StateQuarantined(self._reason, alarm_decided=True))
 
@@ -79,8 +88,10 @@ class Quarantine:
     def propose_due(self, now: float) -> None:
         """Propose no maintenance."""
 
-    def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
-        """Leave the timers of maintenance stopped."""
+    def on_leadership_changed(self, change: LeadershipChanged, _now: float) -> None:
+        """Propose the alarm to a new leader too. It has no session, so nothing else would send it again."""
+        if change.leader is not None and not self._is_alarm_decided:
+            self._writes.submit_without_deduplication(self._alarm)
 
     def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
         """Ignore a peer's state. A matching hash must not end the alarm, because a corrupt page does not change it."""

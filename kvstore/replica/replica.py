@@ -252,10 +252,14 @@ class Replica:
         if self.is_quarantined:
             return
         alarm = corrupt_alarm_entry(self._paxos.config.acceptor_id)
-        self.writes.submit_without_deduplication(alarm)
         self.health.set_impairment(Impairment.CORRUPT_STATE, "its state is corrupt")
         self._dispatcher = self._applier = self._maintainer = Quarantine(
-            reason, alarm, router=self._router, proposals=self._proposals, membership=self.membership
+            reason,
+            alarm,
+            writes=self.writes,
+            router=self._router,
+            proposals=self._proposals,
+            membership=self.membership,
         )
 
     # Inputs from peers

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.api.client_requests import ClientRequests
 from kvstore.peers.transport.link_state import LinkState
+from kvstore.replica.quarantine import Quarantine
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.requests.leases import LeaseManager
@@ -225,6 +226,11 @@ MUTANTS: Final = (
         "maintains a corrupt state",
         Edit(Replica.quarantine, "self._maintainer = Quarantine", "_ = Quarantine"),
         test="tests/replica/test_quarantine.py::test_state_is_neither_used_nor_served",
+    ),
+    Mutant(
+        "leaves the CORRUPT alarm with the former leader",
+        Edit(Quarantine.on_leadership_changed, "self._writes.submit_without_deduplication(self._alarm)", "pass"),
+        test="tests/replica/test_quarantine.py::test_alarm_that_is_lost_with_the_leader_goes_to_the_next_one",
     ),
     Mutant(
         "drops the entry that overflows a batch",

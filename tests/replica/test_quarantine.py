@@ -31,7 +31,6 @@ def test_state_is_neither_used_nor_served(cluster: Cluster, role: str, message_d
     victim.connection.set_trace_callback(statements.append)
     applied_end = victim.store.applied_end
     if victim is follower:
-        cluster.run_until_idle()  # the alarm is sent only once, so the change of leader must not overtake it
         leader.replica.transfer_leadership(cluster.now, to=other.node_id)
     cluster.run_until(lambda: cluster.has_leader_other_than(leader))
     cluster.run(0.5)
@@ -43,3 +42,10 @@ def test_state_is_neither_used_nor_served(cluster: Cluster, role: str, message_d
     assert not other.pending_writes
     assert other.allowed_reads
     assert other.lease_ttls
+
+
+def test_alarm_that_is_lost_with_the_leader_goes_to_the_next_one(cluster: Cluster) -> None:
+    leader, victim, _ = cluster.elect_and_put_via_each_member()
+    cluster.isolate(leader.node_id)
+    victim.replica.quarantine(StateCorrupt("injected"))
+    cluster.run_until(lambda: any(report.alarm_decided for report in victim.quarantine_reports))

@@ -60,6 +60,19 @@ def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
+def test_removed_node_with_auto_join_stays_out_until_it_is_restarted(nodes: Nodes) -> None:
+    """If it exited, an orchestrator would restart it, and so undo the removal."""
+    one, two = nodes[1], nodes[2]
+    bootstrap(one)
+    two.start("--id", 2, "--peers", peer_list(one, two), "--auto-join").wait_voting()
+
+    one.member_rpc("Remove", ID=2)
+    two.wait_health_response("restart it to join again")
+    assert list(one.peer_addresses()) == [1]
+    assert two.restart().wait_voting().get_test_key() == "first"
+
+
+@pytest.mark.slow
 def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
     # Node 2 waits for node 1 to start, and crashes as soon as its request to join has been answered.

@@ -186,6 +186,22 @@ async def test_quarantine_fails_waiting_reads_and_ends_snapshots(config: ServerC
     await assert_quarantines(config, diverge)
 
 
+async def test_finding_of_the_scrub_quarantines(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_report, finding = asyncio.Event(), StateCorrupt("a page is damaged")
+
+    async def scrub(*_arguments: object) -> None:
+        await may_report.wait()
+        raise finding
+
+    async def report(server: Server, _: object) -> None:
+        may_report.set()
+        await until(lambda: is_state_marked_corrupt(config.data_dir))
+        assert server.running.node.corruption is finding
+
+    monkeypatch.setattr(background, "scrub", scrub)
+    await assert_quarantines(config, report)
+
+
 @pytest.mark.parametrize(
     "inject", [corrupt, lambda config: mark_state_corrupt(config.data_dir)], ids=["corrupt", "marked"]
 )

@@ -208,6 +208,11 @@ class Member(Machine):
     def pending_writes(self) -> int:
         return self.replica.writes.pending_count
 
+    def stored_sessions(self) -> set[int]:
+        """Commit the state, and return the ids of the retry sessions in it."""
+        self.replica.commit_state()
+        return {session for (session,) in self.connection.execute("SELECT id FROM retry_sessions")}
+
     def steps(self, kind: type) -> list[Step]:
         return [step for steps in self.iterations for step in steps if isinstance(step, kind)]
 

@@ -6,6 +6,7 @@ number.
 """
 
 import sqlite3
+import struct
 from collections.abc import Iterable
 from itertools import cycle, islice
 
@@ -201,7 +202,8 @@ def test_put_revisions_merge_adjacent_spans(added, spans):
     puts = PutRevisions()
     for span in added:
         puts.add(*span)
-    assert puts._spans == PutRevisions.unpack(puts.pack())._spans == spans
+    assert list(struct.iter_unpack("<3q", puts.pack())) == spans
+    assert PutRevisions.unpack(puts.pack()).pack() == puts.pack()
 
 
 @pytest.mark.parametrize("last_sequence", range(10))

@@ -200,8 +200,8 @@ def test_idle_sessions_expire(store, restart):
     if restart:
         store = crash_and_reopen(store)
     assert run(store, ExpireRetrySessions(unused_since_slot=next_slot)) == RetrySessionsExpired(3)
-    assert [session in store._sessions for session in sessions] == [False, False, True, False]
-    assert run(store, put(b"b"), session=sessions[1], sequence=2).code is Code.FAILED_PRECONDITION
+    for expired in (sessions[0], sessions[1], sessions[3]):
+        assert run(store, put(b"b"), session=expired, sequence=2).code is Code.FAILED_PRECONDITION
     assert run(store, put(b"b"), session=sessions[2], sequence=2).header.revision == 4
 
 

@@ -29,7 +29,7 @@ from tests.waiting import until
 async def test_open_reports_limits_and_leader(replica):
     async with session_client(replica) as client:
         batch = await client.open()
-        assert batch.opened.session in replica.store._sessions
+        assert replica.store.session_token_hash(batch.opened.session)
         assert (batch.opened.requests_max, batch.leader.is_this_node) == (IN_FLIGHT_REQUESTS_MAX, True)
         assert list(batch.leader.client_urls) == replica.leader_urls
         assert batch.header == header(revision=1)

@@ -238,7 +238,7 @@ def test_refused_change_is_not_recovered_from_an_earlier_leader() -> None:
     cluster.drop_if = lambda _sender, _to, message: isinstance(message, Accept)
     replies = cluster.change_membership(3, RemoveMember(4))
     cluster.run_for(0.2)
-    assert cluster[1].replica._paxos.pending_configuration is not None
+    assert cluster[1].paxos.pending_configuration is not None
     cluster.power_off(1)
     cluster.power_off(5)
     cluster.drop_if = lambda *_: False

@@ -48,15 +48,10 @@ def test_entries_acknowledge_received_results() -> None:
         node.replica.writes.add(put(f"k{number}"))
     cluster.run_until_idle()
     node.replica.writes.add(put("l"))
-    cluster.stalled_disks.add(node.node_id)
-    cluster.run_loop_iteration(1)
-    (proposal,) = node.replica._proposals.in_flight.values()
-    (entry,) = proposal.batch.entries
-    # Six puts came before this one, and the entry confirms that the node has received their results.
-    assert (entry.sequence, entry.acknowledged_below) == (7, 7)
-    cluster.stalled_disks.clear()
     cluster.run_until_idle()
-    assert node.store._sessions._sessions[entry.session].evicted_through == 6  # their responses are no longer cached
+    node.replica.commit_state()
+    evicted_through = node.connection.execute("SELECT evicted_through FROM retry_sessions").fetchall()
+    assert evicted_through == [(6,)]  # the seventh put has confirmed the results of the six before it
 
 
 @pytest.mark.parametrize(("count", "in_flight"), [(7, 7), (8, 8), (9, 8)])

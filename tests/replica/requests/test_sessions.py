@@ -200,15 +200,15 @@ def test_only_unused_sessions_expire() -> None:
     unused, used = cluster.open_session(leader), cluster.open_session(leader)
     started_at = cluster.now
     sequence = 0
-    while unused in leader.store._sessions:
+    while unused in leader.stored_sessions():
         assert cluster.now - started_at < 8.0 * 1.3, "expiry is more than 30% late"
         sequence += 1
         submit(leader, used, sequence)
         cluster.run(0.5)
     assert cluster.now - started_at >= 8.0
     cluster.run_until(cluster.converged)
-    assert [unused in member.store._sessions for member in members] == [False] * 3
-    assert [used in member.store._sessions for member in members] == [True] * 3
+    assert [unused in member.stored_sessions() for member in members] == [False] * 3
+    assert [used in member.stored_sessions() for member in members] == [True] * 3
     assert len({member.store.state_hash for member in members}) == 1
 
 
@@ -223,8 +223,8 @@ def test_time_without_a_leader_does_not_count_towards_session_ttl() -> None:
     cluster.heal()
     cluster.elect()
     cluster.run(2.0)
-    assert all(session in member.store._sessions for member in (leader, *others))
-    cluster.run_until(lambda: session not in cluster.leader().store._sessions, within_s=3.0)
+    assert all(session in member.stored_sessions() for member in (leader, *others))
+    cluster.run_until(lambda: session not in cluster.leader().stored_sessions(), within_s=3.0)
 
 
 def test_no_expiry_is_proposed_without_sessions() -> None:
@@ -239,7 +239,7 @@ def test_idle_node_session_expires_and_reopens() -> None:
     cluster = Cluster(session_ttl_s=2.0)
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.run(10.0)
-    assert not any(session in leader.store._sessions for session in range(1, 4))
+    assert not any(session in leader.stored_sessions() for session in range(1, 4))
     request_id = follower.replica.writes.add(put("k", "v"))
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.results)

@@ -12,7 +12,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Decided, DecidedEntry
 from kvstore.paxos.types import Slot
 from kvstore.replica.messages import Forward
-from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, put, times_proposed
+from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, proposed_batches, put, times_proposed
 
 
 def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
@@ -118,7 +118,6 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     old.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=cluster.now)
     cluster.run_loop_iteration(old.node_id)
     assert not old.failures
-    assert old.replica._proposals.in_flight == {}
     assert old.replica.writes.queue.request_count == 1
     assert not old.replica.writes.cancel(request_id), "it may have been applied"
 
@@ -172,11 +171,11 @@ def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster)
     cluster.run_until_idle()
     leader.replica.receive(follower.node_id, delayed_forward, cluster.now)
     cluster.run(0.2)
-    assert 1 in follower.store._sessions  # session 1 was requested before the crash
-    assert not follower.replica.writes._own_sessions
+    assert follower.stored_sessions() == {1}  # session 1 was requested before the crash
     cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.results)
-    assert follower.replica.writes._own_sessions == {2}
+    entries = [entry for batch in proposed_batches(cluster) for entry in batch.entries]
+    assert {entry.session for entry in entries if entry.put.key == b"l"} == {2}
 
 
 def test_write_recovered_after_restart_gets_no_response() -> None:

@@ -142,12 +142,6 @@ class Database:
         except sqlite3.Error as error:
             raise self.on_error(error) from error
 
-    def in_transaction(self) -> bool:
-        """Return whether a transaction is open."""
-        if self.failure is not None:
-            raise self.failure
-        return self.connection.in_transaction
-
     def checkpoint(self) -> bool:
         """Make all commits durable, and copy the WAL into the file. Return False if a reader kept part of it back."""
         is_busy, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")

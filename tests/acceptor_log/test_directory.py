@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable
+from kvstore.acceptor_log.opening import read_node_id
 from kvstore.paxos.types import Slot
 from tests.acceptor_log.helpers import open_sqlite_acceptor_log
 
@@ -84,3 +85,14 @@ def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) ->
     assert log.recover(from_slot=Slot(0)).log_end == log.sequence  # `log_end` is one past the highest slot
     assert log.identity.incarnation == 2
     log.close()
+
+
+@pytest.mark.parametrize(
+    ("damaged", "owner"), [(["acceptor.db"], 7), (["high-water"], 7), (["acceptor.db", "high-water"], None)]
+)
+def test_either_file_tells_which_node_owns_the_directory(tmp_path: Path, damaged: list[str], owner: int | None) -> None:
+    assert read_node_id(tmp_path / "missing") is None
+    open_sqlite_acceptor_log(tmp_path, node_id=7).close()
+    for name in damaged:
+        (tmp_path / name).write_bytes(b"damaged" * 1000)
+    assert read_node_id(tmp_path) == owner

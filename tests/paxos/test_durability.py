@@ -5,7 +5,14 @@
 
 import pytest
 
-from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, LogWrite, PromiseRecord
+from kvstore.paxos.durability import (
+    AcceptRecord,
+    DurabilityBarrier,
+    LearnRecord,
+    LogWrite,
+    PromiseRecord,
+    RecoveredState,
+)
 from kvstore.paxos.messages import Accepted, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
 from tests.paxos.harness import ballot, node, payload, slot
@@ -122,3 +129,15 @@ def test_persisting_unknown_write_fails_an_assertion(barrier: DurabilityBarrier)
     record(barrier)
     with pytest.raises(AssertionError, match="never handed out"):
         barrier.on_persisted(WriteId(1))
+
+
+def test_recovery_takes_a_vote_as_a_promise_but_not_a_learned_value() -> None:
+    voted, learned = ballot(2, by=2), ballot(3, by=3)
+    records = [
+        PromiseRecord(BALLOT),
+        AcceptRecord(slot(0), voted, payload("voted")),
+        LearnRecord(slot(1), learned, payload("learned")),
+    ]
+    state = RecoveredState.from_records(records, configurations=())
+    assert state.promised == voted
+    assert [value.learned for value in state.accepted.values()] == [False, True]

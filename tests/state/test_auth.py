@@ -13,7 +13,7 @@ from kvproto.command_pb2 import AuthCommand, Entry, Increment, OpenRetrySession,
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
 
 from kvstore.state import auth
-from kvstore.state.errors import StateCorrupt
+from kvstore.state.errors import StateCorrupt, UnknownCommand
 from kvstore.state.intervals import interval
 from kvstore.state.permissions import KeySet
 from kvstore.state.restore import prepare_for_restore
@@ -210,3 +210,33 @@ def test_users_and_roles_are_bounded(monkeypatch):
     monkeypatch.setattr(auth, "USERS_AND_ROLES_BYTES_MAX", 100)
     assert "limit" in outcome(store, "root", AuthCommand(role_add={"name": "more"}))
     assert outcome(store, "root", AuthCommand(role_delete={"role": "bob"})) == "ok"
+
+
+def test_unknown_auth_command_stops_the_replica():
+    with pytest.raises(UnknownCommand, match="unknown auth command"):
+        apply_batches(new_store(), batch(auth_entry()))
+
+
+def test_user_without_a_password_does_not_get_one_by_a_change():
+    store = store_with_auth(
+        auth_entry(user_add={"name": "service", "options": {"no_password": True}}),
+        auth_entry(user_change_password={"name": "service", "hashedPassword": "hash"}),
+    )
+    assert store.auth.users["service"].password_hash is None
+
+
+def test_quick_check_gives_no_verdict_on_what_takes_long():
+    store = store_with_auth()
+    run(store, grant(7), credential=auth.INTERNAL_CREDENTIAL)
+    alice = store.auth.users["alice"].password_id
+    assert store.auth.permits(alice, PutBatch(keys=[b"a/1", b"w/1"], leases=[7, 0])) is True
+    assert store.auth.permits(alice, PutBatch(keys=[b"a/1", b"r/1"])) is False
+    assert store.auth.permits(alice, txn(success=[put(b"a/%d" % number) for number in range(50_000)])) is None
+
+
+def test_imported_users_are_stored_like_those_from_the_log():
+    imported = new_store()
+    imported.import_auth(entry.auth for entry in enable_auth())
+    reopened = crash_and_reopen(imported)
+    assert reopened.auth.users == store_with_auth().auth.users
+    assert [outcome(reopened, user, put(b"a/1")) for user in ("alice", "bob")] == ["ok", DENIED]

@@ -20,6 +20,7 @@ from kvproto.session_pb2 import ClientBatch
 from kvstore.api.auth import audit, passwords, root_reset, tokens
 from kvstore.callers import Account, Scheduler
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
+from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
 
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
@@ -198,3 +199,27 @@ def test_audit_log_rotates(tmp_path, monkeypatch):
         for number in range(7):
             log.record("admin", method=str(number))
     assert [read_audit_log(path)[0]["method"] for path in sorted(tmp_path.iterdir())] == list("65432")
+
+
+async def test_login_says_that_authentication_is_off():
+    async with secured_node() as node:
+        node.apply(auth_entry(disable={}))
+        assert await node.outcome("", "Authenticate", name="alice") == "etcdserver: authentication is not enabled"
+
+
+async def test_unusable_passwords_are_refused_before_the_log():
+    async with secured_node() as node:
+        node.proposed.clear()
+        assert "hashedPassword is not supported" in await node.outcome("root", "UserAdd", name="a", hashedPassword="x")
+        assert (
+            await node.outcome("root", "UserAdd", name="a", password="x" * 100_000)
+            == "etcdserver: request is too large"
+        )
+        assert not node.proposed
+
+
+async def test_reset_without_a_root_user_changes_nothing(tmp_path, caplog):
+    root_reset.schedule_root_password_reset(tmp_path, "new")
+    await root_reset.apply_root_password_reset(tmp_path, node := FakeReplica(), audit.AuditLog(None))
+    assert "no root password to reset" in caplog.text
+    assert (node.proposed, list(tmp_path.iterdir())) == ([], [])

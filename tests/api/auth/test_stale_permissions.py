@@ -129,3 +129,13 @@ async def test_log_page_that_contains_the_revocation_is_withheld(monkeypatch):
 
         monkeypatch.setattr(node, "read_log", read_log)
         assert await node.outcome("nobody", "LogRead") == DENIED
+
+
+async def test_token_from_the_future_makes_a_node_without_authentication_catch_up():
+    """Otherwise the node would serve the caller as an anonymous one, who may do everything."""
+    async with secured_node() as node:
+        node.apply(auth_entry(disable={}))
+        node.unapplied_entries.append(auth_entry(enable={}))
+        secret, _, _ = node.tokens["alice"].rpartition(".")
+        node.tokens["alice"] = f"{secret}.{node.store.applied_end + 1}"
+        assert await node.outcome("alice", "Range", **KEY, serializable=True) == INVALID_TOKEN

@@ -109,6 +109,14 @@ def test_modified_or_missing_row_is_detected(statement: str, finding: str):
         verify(store)
 
 
+def test_key_with_a_missing_lease_is_detected_at_the_start():
+    connection = sqlite3.connect(":memory:")
+    fill(Store(connection))
+    connection.execute("DELETE FROM leases")
+    with pytest.raises(StateCorrupt, match="missing lease"):
+        Store(connection)
+
+
 def load_and_verify(content: bytes) -> Store:
     """Load a database image and run all integrity checks, which may raise `StateCorrupt`."""
     connection = sqlite3.connect(":memory:")

@@ -13,6 +13,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
+from tests.metrics import scrape
 from tests.seeds import fresh
 from tests.state.helpers import delete, put, txn
 from tests.waiting import WAIT_S, until
@@ -38,6 +39,7 @@ class WatchStream:
     """One watch stream to a server. Records events per watch id, and all other responses in arrival order."""
 
     def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
         self.channel = grpc.aio.insecure_channel(endpoint)
         self.call = self.channel.stream_stream("/etcdserverpb.Watch/Watch")()
         self.events: dict[int, list[rpc.Event]] = {}
@@ -120,8 +122,8 @@ async def compare(endpoints: list[str], *, seeds: range) -> None:
     for seed in seeds:
         theirs, ours = servers = [WatchStream(endpoint) for endpoint in endpoints]
         for request in random_requests(Random(seed), revision=await theirs.revision()):
-            if isinstance(request, rpc.CompactionRequest) or request in CANCELS:
-                await wait_for_same_events(ours, theirs)  # events in flight would make the result depend on timing
+            if depends_on_delivery(request):
+                await wait_for_same_events(ours, theirs)
             if isinstance(request, rpc.WatchRequest) and watch_id_of(request) in theirs.compacted:
                 continue  # etcd remembers the ids of watches that a compaction has ended
             if isinstance(request, rpc.CompactionRequest) and request.revision <= await theirs.revision():
@@ -139,6 +141,13 @@ async def compare(endpoints: list[str], *, seeds: range) -> None:
             await server.close()
 
 
+def depends_on_delivery(request: Message) -> bool:
+    """Return whether the request's effect depends on how far the watches have got, and on which of them have ended."""
+    if isinstance(request, rpc.WatchRequest):
+        return request in CANCELS or bool(request.create_request.watch_id)
+    return isinstance(request, rpc.CompactionRequest)
+
+
 def is_of_one_key_before(revision: int, create: rpc.WatchCreateRequest) -> bool:
     return not create.range_end and 0 < create.start_revision < revision
 
@@ -148,10 +157,14 @@ def watch_id_of(request: rpc.WatchRequest) -> int:
 
 
 async def wait_for_same_events(ours: WatchStream, theirs: WatchStream) -> None:
+    # etcd serves watches of the past every 100 ms. Until then a compaction ends them, even if they have no events.
+    await until(lambda: not scrape(theirs.endpoint)("etcd_debugging_mvcc_slow_watcher_total"))
     try:
         await until(lambda: (ours.events, ours.compacted) == (theirs.events, theirs.compacted))
     except TimeoutError:
-        assert (ours.events, ours.compacted) == (theirs.events, theirs.compacted)
+        assert ours.compacted == theirs.compacted
+        for watch_id in ours.events | theirs.events:
+            assert ours.events.get(watch_id) == theirs.events.get(watch_id), f"watch {watch_id}"
 
 
 async def check_requested_progress(endpoint: str) -> None:
@@ -170,7 +183,8 @@ async def check_requested_progress(endpoint: str) -> None:
     await server.close()
 
 
-@pytest.mark.parametrize("seed", [fresh("parity")])
+# The fixed seed reuses the id of a watch right after a compaction has ended it.
+@pytest.mark.parametrize("seed", [780926287, fresh("parity")])
 def test_watch_responses_match_etcd(tmp_path: Path, seed: int) -> None:
     with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
         asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=range(seed, seed + 2)))

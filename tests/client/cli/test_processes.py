@@ -240,6 +240,7 @@ def test_command_uses_the_terminal_like_any_job(terminal, client, tmp_path):
     (program := tmp_path / "program.py").write_text(
         "import os, signal\n"
         "signal.signal(signal.SIGINT, lambda *_: os.write(1, b'interrupted'))\n"
+        f"print(os.getpid(), file=open({str(tmp_path / 'pid')!r}, 'w'), flush=True)\n"
         "print('ready')\n"
         "for line in open('/dev/tty'):\n"
         "    if line == 'give in\\n':\n"
@@ -251,7 +252,10 @@ def test_command_uses_the_terminal_like_any_job(terminal, client, tmp_path):
     terminal.type("one\n", expect="ONE")
     for _ in range(2):  # a command that handles Ctrl-C goes on, and keeps the lock
         terminal.type("\x03", expect="interrupted")
-    terminal.type("\x1a", expect="Stopped")
+    terminal.type("\x1a", expect="[148]")
+    # The shell waits only for `kv-client`. Until the program has stopped too, its pending read would take the input.
+    reader = psutil.Process(int((tmp_path / "pid").read_text()))
+    block_until(lambda: reader.status() == psutil.STATUS_STOPPED)
     terminal.type("fg\n", expect="program.py")
     terminal.type("give in\n", expect="GIVE IN")
     assert client.lock("x").locked()

@@ -43,7 +43,7 @@ from kvstore.state.txn import (
     scanned_keys_bound,
     txn_is_readonly,
 )
-from kvstore.state.unlogged import load_unlogged
+from kvstore.state.unlogged import load_unlogged, unlogged_bytes
 from kvstore.state.validation import check_range, check_txn, parse_txn
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
@@ -163,11 +163,11 @@ class StoreReader:
         return self._database.size_bytes()
 
     def size_in_use_bytes(self) -> int:
-        """Return the size of the database without free pages, including everything that has been applied."""
+        """Return the size of the database with all that has been applied, without free pages and unlogged records."""
         with self._database.translated_errors():
             self._rows.flush()
             self._leases.flush()
-        return self._database.size_bytes() - self._database.free_bytes()
+            return self._database.size_bytes() - self._database.free_bytes() - unlogged_bytes(self._connection)
 
     def index_size_in_use_bytes(self) -> int:
         """Return the memory of the key index that counts toward its quota."""

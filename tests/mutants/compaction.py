@@ -7,6 +7,7 @@ from kvstore.replica.storage.maintenance import GarbageCollectionScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.key_index import KeyIndexLoader
+from kvstore.state.reader import StoreReader
 from tests.mutants.mutant import Edit, Mutant
 
 _SIM: Final = "tests/sim/test_compaction.py"
@@ -52,6 +53,11 @@ MUTANTS: Final = (
         "refuses writes for the sake of a snapshot",
         Edit(GarbageCollectionScheduler.run_due, "is_urgent and is_leader", "False"),
         test=f"{_REPLICA}::test_snapshot_holds_back_garbage_only_while_the_leader_can_afford_it",
+    ),
+    Mutant(
+        "charges the records that wait for a stalled log to the quota",
+        Edit(StoreReader.size_in_use_bytes, " - unlogged_bytes(self._connection)", ""),
+        test="tests/server/test_history.py::test_records_that_wait_for_a_stalled_log_take_nothing_of_the_quota[True]",
     ),
     Mutant(
         "deletes scattered rows as fast as adjacent ones",

@@ -12,6 +12,8 @@ from kvstore.peers.snapshot.stream import FrameDecoder
 from kvstore.server.disk_thread import DiskThread
 from tests.metrics import scrape
 from tests.virtual.cluster import VirtualCluster
+from tests.virtual.disk import LOG
+from tests.virtual.faulty import FaultyCluster
 from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow
@@ -65,6 +67,19 @@ async def test_steady_rewriting_of_ten_quotas_is_never_refused(tmp_path, live_sh
                 assert all(cluster.node(i).store.size_in_use_bytes() < 2 * QUOTA_BYTES for i in cluster.node_ids)
 
         await asyncio.gather(*(rewrite(f"hot/{number}") for number in range(writers)))
+
+
+@pytest.mark.parametrize("stalls_leader", [True, False])
+async def test_records_that_wait_for_a_stalled_log_take_nothing_of_the_quota(tmp_path, stalls_leader) -> None:
+    async with FaultyCluster(tmp_path, quota_backend_bytes=QUOTA_BYTES) as cluster:
+        client, node_id = cluster.client(), cluster.leader if stalls_leader else cluster.followers[0]
+        store = cluster.node(node_id).store
+        await fill(cluster, client, 0.74)
+        with cluster.machine(node_id).disk.stalled(LOG):
+            await put_all(client, ["hot"] * 100, 100_000)
+            assert sum(len(record) for _, record in store.unlogged_records()) > QUOTA_BYTES / 2
+            await until(lambda: store.size_in_use_bytes() < QUOTA_BYTES)
+        assert not await client.maintenance.alarms()
 
 
 @pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=QUOTA_BYTES)

@@ -185,7 +185,7 @@ class Workload:
         endpoint = client.endpoints[next(self._lock_calls) % len(client.endpoints)]
         async with client.lease(LOCK_TTL_S) as lease:
             result: Any = await client._connections.pool().open(
-                endpoint, "/v3lockpb.Lock/Lock", REQUIRE_LEADER, connect_timeout_s=1, is_safe_to_retry=True
+                endpoint, "/v3lockpb.Lock/Lock", REQUIRE_LEADER, is_safe_to_retry=True, timeout_s=1, can_fail_over=False
             )
             if not isinstance(result, Failure):
                 request = LockRequest(name=b"lock", lease=lease.lease_id)

@@ -6,12 +6,13 @@ from statistics import median
 from uuid import uuid4
 
 import pytest
-from kvclient import KvError
+from kvclient import AsyncClient, KvError
 from kvclient._connection.calls import TXN_METHOD, Call
 from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks.load.channel import Channel
 from kvstore.replica.leadership.member_state import Impairment
+from tests.tcp_proxy import TcpProxy
 from tests.virtual.distant import DistantCluster
 from tests.waiting import until
 
@@ -53,6 +54,23 @@ async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_pa
 
         await asyncio.gather(*(call(name, node_id) for name in calls for node_id in cluster.node_ids))
         assert not failures
+
+
+@pytest.mark.parametrize("pipelined", [False, True])
+async def test_first_call_goes_to_the_node_that_issued_the_token(tmp_path, pipelined):
+    """Another node may not know the token yet, and would spend two more round trips on a read index."""
+    async with DistantCluster(tmp_path, round_trip_s=0.6) as cluster:
+        auth = cluster.client(pipelined=False).auth
+        await asyncio.gather(auth.add_user("root", password="secret"), auth.add_role("root"))
+        await auth.grant_role("root", "root")
+        await auth.enable()
+        other = TcpProxy(cluster.endpoint(cluster.followers[0]))
+        async with other.listening() as other_endpoint:
+            endpoints = [cluster.endpoint(cluster.leader), other_endpoint]
+            for name, call in FIRST_CALLS.items():
+                async with AsyncClient(endpoints, user="root", password="secret", pipelined=pipelined) as client:
+                    await call(client)
+                assert not other.connections, name
 
 
 async def connect(cluster: DistantCluster, node_id: int) -> Channel:

@@ -305,8 +305,9 @@ class ConnectionManager:
             attempt.endpoint,
             call.method,
             (*metadata, timeout_header(attempt.timeout_s)),
-            connect_timeout_s=min(attempt.timeout_s, self.context.connect_timeout_s if can_fail_over else math.inf),
             is_safe_to_retry=is_safe_to_retry,
+            timeout_s=attempt.timeout_s,
+            can_fail_over=can_fail_over,
         )
         if isinstance(stream, Failure):
             return stream

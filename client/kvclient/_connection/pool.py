@@ -164,11 +164,12 @@ class ConnectionPool:
         method: str,
         metadata: Metadata,
         *,
-        connect_timeout_s: float,
         is_safe_to_retry: bool,
+        timeout_s: float = math.inf,
+        can_fail_over: bool = True,
         on_message: Callable[[bytes], None] | None = None,
     ) -> Stream | Failure:
-        """Start an RPC, allowing `connect_timeout_s` to log in and connect.
+        """Start an RPC, allowing `timeout_s` to connect and log in, or less if the caller `can_fail_over`.
 
         `is_safe_to_retry` says whether the caller may start the RPC again. If `on_message` is given, it is called with
         each response, and the caller does not read the responses from the stream.
@@ -179,9 +180,12 @@ class ConnectionPool:
         Raises:
             ClientClosed: If the pool is closed.
         """
-        deadline = monotonic() + connect_timeout_s
+        connect_timeout_s = timeout_s
+        if can_fail_over:
+            connect_timeout_s, timeout_s = self._context.connect_timeout_s, min(timeout_s, self._context.login_wait_s)
+        deadline = monotonic() + timeout_s
         while True:
-            connection = await self._channel(endpoint).connect(deadline - monotonic())
+            connection = await self._channel(endpoint).connect(min(connect_timeout_s, deadline - monotonic()))
             if isinstance(connection, Failure):
                 return connection
             if self._token is not None:

@@ -89,12 +89,10 @@ async def _download_from(
     connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
 ) -> int | Failure:
     size, digest = 0, _TrailingDigest()
-    pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
+    pool = connections.pool()
     # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
     # download would then have to start over.
-    stream = await pool.open(
-        endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=False
-    )
+    stream = await pool.open(endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, is_safe_to_retry=False)
     if isinstance(stream, Failure):
         return stream
     with stream:

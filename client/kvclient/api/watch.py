@@ -5,6 +5,7 @@ the stream of a slow consumer, and events do not accumulate in the client.
 """
 
 import asyncio
+import math
 import os
 import re
 import weakref
@@ -326,13 +327,8 @@ class _WatchTask:
             raise to_error(self._failure_to_report)
 
     async def _read_stream(self, endpoint: str) -> Failure:
-        pool, connect_timeout_s = (
-            self._connections.pool(),
-            self._cap_to_create_deadline(self._connections.context.connect_timeout_s),
-        )
-        stream = await pool.open(
-            endpoint, _WATCH_METHOD, REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=True
-        )
+        pool, timeout_s = self._connections.pool(), self._cap_to_create_deadline(math.inf)
+        stream = await pool.open(endpoint, _WATCH_METHOD, REQUIRE_LEADER, is_safe_to_retry=True, timeout_s=timeout_s)
         if isinstance(stream, Failure):
             return stream
         with stream:

@@ -204,7 +204,6 @@ class Pipeline:
             endpoint,
             self._pool,
             request,
-            connect_timeout_s=self._context.connect_timeout_s,
             stall_timeout_s=self._context.stall_timeout_after(self._stalls, endpoint),
         )
 
@@ -338,7 +337,6 @@ class _SessionStream:
         pool: ConnectionPool,
         open_request: ClientBatch,
         *,
-        connect_timeout_s: float,
         stall_timeout_s: float,
     ) -> None:
         self.endpoint = endpoint
@@ -348,7 +346,7 @@ class _SessionStream:
         self._pipeline = pipeline
         self._pool = pool
         self._rpc: Stream  # set once connected
-        self._task = start_task(self._run(open_request, connect_timeout_s))
+        self._task = start_task(self._run(open_request))
 
     @property
     def advanced_at(self) -> float:
@@ -371,13 +369,12 @@ class _SessionStream:
         self._task.cancel()
         return self._task
 
-    async def _run(self, open_request: ClientBatch, connect_timeout_s: float) -> None:
+    async def _run(self, open_request: ClientBatch) -> None:
         with suppress(ClientClosed):
             rpc = await self._pool.open(
                 self.endpoint,
                 STREAM_METHOD,
                 metadata=(),
-                connect_timeout_s=connect_timeout_s,
                 is_safe_to_retry=True,  # servers deduplicate the writes that are resent on a new stream
                 on_message=self._on_message,
             )

@@ -88,26 +88,35 @@ def _read_rows(log: Path) -> Iterator[LogRow | str]:
     with closing(sqlite3.connect(log)) as connection:
         while True:
             try:
-                columns = connection.execute(_NEXT, (last,)).fetchone()
-                if columns is not None and columns[0] <= last:
-                    raise sqlite3.DatabaseError(f"record {columns[0]} is out of order")
+                row = _fetch_row(connection, _NEXT, last)
+                if row is not None and row.sequence <= last:
+                    raise sqlite3.DatabaseError(f"record {row.sequence} is out of order")
             except SQLITE_READ_ERRORS as error:
                 position = f"after record {last}" if last >= 0 else "at its start"
                 yield f"the acceptor log is unreadable {position}: {format_sqlite_error(error)}"
-                columns = _find_row_after_corruption(connection, last)
-            if columns is None:
+                row = _find_row_after_corruption(connection, last)
+            if row is None:
                 return
-            yield (row := LogRow._make(columns))
+            yield row
             last = row.sequence
 
 
-def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> tuple[Any, ...] | None:
+def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> LogRow | None:
     """Scan backwards from the end for the earliest readable row after sequence `last`."""
     first, sequence = None, _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):
-        while (row := connection.execute(_PREVIOUS, (sequence,)).fetchone()) and last < row[0] < sequence:
-            first, sequence = row, row[0]
+        while (row := _fetch_row(connection, _PREVIOUS, sequence)) and last < row.sequence < sequence:
+            first, sequence = row, row.sequence
     return first
+
+
+def _fetch_row(connection: sqlite3.Connection, query: str, sequence: int) -> LogRow | None:
+    columns = connection.execute(query, (sequence,)).fetchone()
+    if columns is None:
+        return None
+    if len(columns) != len(LogRow._fields):  # SQLite accepts a damaged definition if it still parses
+        raise sqlite3.DatabaseError(f"its table has {len(columns)} columns instead of {len(LogRow._fields)}")
+    return LogRow._make(columns)
 
 
 def _format_header(row: LogRow) -> dict[str, Any]:

@@ -1,9 +1,11 @@
 """`kv-admin dump-log` prints the readable part of a corrupt log and marks the corruption."""
 
 import json
+import re
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -134,6 +136,23 @@ def test_random_bit_flips_never_crash_the_dump(directory: Path, seed: int) -> No
         failures += result.exit_code
         log.write_bytes(intact)
     assert failures > 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", [rb",", pytest.param(rb"(?s).", marks=pytest.mark.release("bit-flips"))])
+def test_no_flipped_bit_in_the_definition_of_the_table_crashes_the_dump(tmp_path: Path, pattern: bytes) -> None:
+    """Without one of its commas, the definition is still valid, but has fewer columns."""
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        log.append(write(promise(round_=1)))
+    file = tmp_path / "acceptor.db"
+    with closing(sqlite3.connect(file)) as connection:
+        (sql,) = connection.execute("SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE name = 'records'").fetchone()
+    intact = file.read_bytes()
+    for match, bit in product(re.finditer(pattern, sql), range(8)):
+        flip_bit(file, intact.index(sql) + match.start(), bit)
+        result, _ = dump_log(tmp_path)
+        assert isinstance(result.exception, SystemExit | None), (match, bit, result.exception)
+        file.write_bytes(intact)
 
 
 def test_unreadable_file_is_reported(directory: Path) -> None:

@@ -1,6 +1,6 @@
 """Deliberate bugs in the client's leases, locks and groups.
 
-A seed of the model does not fix the order of I/O, so the bugs that only some seeds find name a scripted test.
+A seed of the model does not fix the order of I/O, so each bug names a scripted test.
 """
 
 from typing import Final
@@ -13,7 +13,7 @@ from kvclient.recipes.semaphore import _Permit
 from tests.mutants.mutant import Edit, Mutant
 
 _HOLDING: Final = "tests/client/recipes/test_holding.py"
-_MODEL: Final = f"{_HOLDING}::test_holders_follow_the_model"
+_KEY_IS_GONE: Final = f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone"
 _SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
 
@@ -21,7 +21,7 @@ MUTANTS: Final = (
     Mutant(
         "lets a holder follow its lease and not its key",
         Edit(KeepAlive._check_key, "self.lose_key()", "pass"),
-        test=_MODEL,
+        test=f"{_KEY_IS_GONE}[lock-asyncio]",
     ),
     Mutant(
         "lets a holder accept a key that was created again",
@@ -31,12 +31,12 @@ MUTANTS: Final = (
     Mutant(
         "lets a holder accept the key of a member that replaced it",
         Edit(KeepAlive._check_key, " or kv.lease != self.lease_id", ""),
-        test=f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone[member-asyncio]",
+        test=f"{_KEY_IS_GONE}[member-asyncio]",
     ),
     Mutant(
         "lets a holder forget its key after it has rejoined",
         Edit(AsyncGroupMember._rejoin, "self._require_keep_alive().follow(self._key)", "pass"),
-        test=_MODEL,
+        test=f"{_HOLDING}::test_member_rejoins_each_time_that_its_key_is_deleted",
     ),
     Mutant(
         "lets a holder be released by the first of its blocks",
@@ -56,7 +56,7 @@ MUTANTS: Final = (
     Mutant(
         "lets a holder take one permit too many",
         Edit(_Permit._blockers, "len(ahead) == self._lookahead", "len(ahead) > self._lookahead"),
-        test=_MODEL,
+        test=f"{_HOLDING}::test_semaphore_refuses_the_first_permit_beyond_its_limit",
     ),
     Mutant(
         "lets a holder answer locked() from its own state",

@@ -363,6 +363,23 @@ async def test_lock_is_lost_if_its_key_is_created_again(virtual_cluster):
     assert await lock.wait_until_lost(timeout=RENEWAL_S + ROUND_TRIPS_S)
 
 
+@pytest.mark.kv_cluster(nodes=1)
+async def test_member_rejoins_each_time_that_its_key_is_deleted(virtual_cluster):
+    client = virtual_cluster.client()
+    async with client.group("x", TTL_S).join(member_id="me") as member:
+        for _ in range(2):
+            assert await client.delete("x/me")
+            await asyncio.sleep(RENEWAL_S + ROUND_TRIPS_S)
+            assert [kv.lease for kv in await client.get("x/", prefix=True)] == [member.lease_id]
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_semaphore_refuses_the_first_permit_beyond_its_limit(virtual_cluster):
+    client = virtual_cluster.client()
+    acquired = [await client.semaphore("x", PERMITS, TTL_S).acquire(timeout=0) for _ in range(PERMITS + 1)]
+    assert acquired == [True] * PERMITS + [False]
+
+
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])

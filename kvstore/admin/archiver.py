@@ -381,11 +381,14 @@ class Archiver(Collector):
 
     def _survey(self) -> Report:
         # In this order, the manifest promises no file that the listing lacks, and no file is ahead of `present`.
+        written_end = self._manifest.end
         manifest = Manifest.read(self._location, logger.warning)
         versions = list_files(self._location)
         present = self._read_log(_PRESENT)
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
             return Report(problems=(f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?",))
+        # A write that had timed out may have put an older manifest back. That does not make the later files unusable.
+        manifest = manifest._replace(end=max(manifest.end, written_end))
         verdicts = self._read_back(versions, present, manifest)
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:

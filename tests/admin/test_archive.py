@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from random import Random
 from threading import Event
@@ -24,7 +24,7 @@ from kvstore.admin import restore as restore_module
 from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.errors import AdminError
-from kvstore.admin.urls import Location, StorageUnavailable
+from kvstore.admin.urls import Location, StorageUnavailable, temporary_file
 from kvstore.state.database.connection import open_state
 from tests.admin.archives import foreign_backup, rigged, to_datetime
 from tests.cli.test_admin import admin
@@ -151,6 +151,38 @@ def test_late_write_of_a_replaced_archiver_does_not_stop_its_successor(rig):
     rig.storage.write(MANIFEST, late_manifest)
     rig.put("b")
     assert rig.restore()[1] == {"k": "b"}
+
+
+class LateWriteLocation(Location):
+    """Carries out one of the writes again before every later read, like a request that had timed out."""
+
+    def __init__(self, url: str, late_index: int) -> None:
+        super().__init__(url)
+        self.writes: list[tuple[str, bytes]] = []
+        self._late_index = late_index
+
+    def write(self, name: str, content: bytes | Path) -> None:
+        self.writes.append((name, content.read_bytes() if isinstance(content, Path) else content))
+        super().write(name, content)
+
+    def read(self, name: str) -> bytes | None:
+        if len(self.writes) > self._late_index:
+            super().write(*self.writes[self._late_index])
+        return super().read(name)
+
+
+def test_any_write_may_take_effect_again_later(kv_client, tmp_path):
+    for late_index in count():
+        location = LateWriteLocation(str(tmp_path / str(late_index)), late_index)
+        for _ in range(2):  # the second run continues the archive of the first
+            revision = kv_client.put("k", "value").revision
+            archiver = Archiver(kv_client, location, drill_interval_s=0.001, takeover_s=0)
+            archiver.run(Event(), once=True)
+            assert (archiver.report.is_whole, archiver.report.problems) == (True, ())
+            with temporary_file() as data_dir:
+                assert Archive(location).restore(None, data_dir)[0].revision == revision
+        if late_index >= len(location.writes):
+            break
 
 
 @pytest.mark.kv_cluster(nodes=1, log_retention_mib=1)

@@ -216,7 +216,7 @@ def _store_metrics(store: StoreReader) -> Iterator[Metric]:
     history_bytes = store.key_index.history_in_database.kept_bytes(store.compacted_revision)
     yield from _gauges(
         ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),
-        ("etcd_mvcc_db_total_size_in_use_in_bytes", "Database size without free pages.", store.size_in_use_bytes()),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", "Size that counts toward the quota.", store.size_in_use_bytes()),
         ("etcd_debugging_mvcc_current_revision", "Current revision.", store.revision),
         ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
         ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),

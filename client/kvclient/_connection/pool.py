@@ -182,7 +182,8 @@ class ConnectionPool:
         """
         connect_timeout_s = timeout_s
         if can_fail_over:
-            connect_timeout_s, timeout_s = self._context.connect_timeout_s, min(timeout_s, self._context.login_wait_s)
+            connect_timeout_s = self._context.connect_timeout_s
+            timeout_s = min(timeout_s, self._context.login_wait_s)
         deadline = monotonic() + timeout_s
         while True:
             connection = await self._channel(endpoint).connect(min(connect_timeout_s, deadline - monotonic()))

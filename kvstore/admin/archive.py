@@ -58,7 +58,7 @@ class Manifest(NamedTuple):
     drill_ms: int = 0  # the time of the state that the last successful drill restored
 
     @classmethod
-    def read(cls, location: Location, warn: Warn) -> "Manifest | None":
+    def read(cls, location: Location) -> "Manifest | None":
         """Return the manifest, or None if it is missing or damaged."""
         if (content := location.read(MANIFEST)) is None:
             return None
@@ -66,8 +66,12 @@ class Manifest(NamedTuple):
             manifest = cls(**json.loads(content))
             if manifest.cluster_id and list(map(type, manifest)) == list(map(type, cls())):
                 return manifest
-        warn(f"{location.describe(MANIFEST)} is damaged, so a loss of the newest segments would go unnoticed")
         return None
+
+
+def describe_lost_manifest(location: Location) -> str:
+    """Return the warning for an archive that has files, but no usable manifest."""
+    return f"{location.describe(MANIFEST)} is missing or damaged, so a loss of the newest segments would go unnoticed"
 
 
 class File(NamedTuple):
@@ -267,10 +271,12 @@ class Archive:
         self._location = location
         self._warn = warn
         self.ignored: list[File] = []
-        manifest = Manifest.read(location, warn)  # before the listing, so that it promises no file that that lacks
+        manifest = Manifest.read(location)  # before the listing, so that it promises no file that that lacks
         self._versions = versions = list_files(location)
         self._files = [file for file in versions if end is None or file.end <= end]
         if manifest is None:
+            if versions:
+                warn(describe_lost_manifest(location))
             manifest = Manifest(end=max((file.end for file in self._files if file.kind != "base"), default=0))
         self._manifest = manifest if end is None else manifest._replace(end=end)
         self._ignore_misleading_files(versions, manifest)

@@ -41,6 +41,7 @@ from kvstore.admin.archive import (
     Span,
     batch_time_ms,
     check_base_name,
+    describe_lost_manifest,
     is_replayable,
     list_files,
     read_segment,
@@ -215,10 +216,12 @@ class Archiver(Collector):
 
     def claim(self, stop: Event) -> None:
         """Become the archive's owner, and find where its log ends. This precedes all other steps."""
-        stored = Manifest.read(self._location, logger.warning)
+        stored = Manifest.read(self._location)
         self._manifest = stored or Manifest()
         self._tip = self._find_tip(self._manifest)
         if self._tip is not None:
+            if stored is None:
+                logger.warning("%s", describe_lost_manifest(self._location))
             self._manifest = self._manifest._replace(cluster_id=self._tip.page.header.cluster_id)
         cluster_id = self._read_log(_PRESENT).header.cluster_id
         if stored is not None and stored.owner:
@@ -256,7 +259,7 @@ class Archiver(Collector):
                 except KvError as error:
                     logger.warning("will retry: %s", error)
             is_stopped = stop.wait(0 if is_behind else self._interval_s)
-            if is_stopped or Manifest.read(self._location, logger.warning) != stored:
+            if is_stopped or Manifest.read(self._location) != stored:
                 raise self._in_use(stored)
 
     def _renew(self, **changes: Any) -> None:
@@ -264,7 +267,7 @@ class Archiver(Collector):
         with self._manifest_lock:
             last = self._manifest
             self._manifest = last._replace(renewals=last.renewals + 1, **changes)
-            stored = Manifest.read(self._location, logger.warning)
+            stored = Manifest.read(self._location)
             if stored != last:
                 self._reconcile_at = -inf
             if stored is not None:
@@ -382,7 +385,7 @@ class Archiver(Collector):
     def _survey(self) -> Report:
         # In this order, the manifest promises no file that the listing lacks, and no file is ahead of `present`.
         written_end = self._manifest.end
-        manifest = Manifest.read(self._location, logger.warning)
+        manifest = Manifest.read(self._location)
         versions = list_files(self._location)
         present = self._read_log(_PRESENT)
         if manifest is None or manifest.cluster_id != present.header.cluster_id:

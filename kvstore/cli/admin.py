@@ -391,7 +391,8 @@ def spans(*, url: str, verify: bool) -> None:
         if verify:
             archive.verify(partial(progress, "replaying segments"))
     planner = archive.planner()
-    problems += [f"{span.missing}; restore up to {span.files[-1].moment}" for span in planner.spans if span.missing]
+    cut_short = [span for span in planner.spans if span.missing]
+    problems += [f"{span.missing}, so that span ends at {span.files[-1].moment}" for span in cut_short]
     if planner.spans or not problems:
         click.echo(planner.describe().replace("; ", "\ngap\n"))
     if problems:

@@ -127,7 +127,7 @@ def test_time_inside_a_segment_is_found_by_the_stamps(rig, directory, tmp_path):
 
 @pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
 def test_gap(rig, directory):
-    client, end = rig.client, Manifest.read(rig.storage, print).end
+    client, end = rig.client, Manifest.read(rig.storage).end
     block_until(lambda: [client.put("k", "v") for _ in range(50)] and client.maintenance.read_log(end).is_truncated)
     rig.archiver.follow()
     with pytest.raises(AdminError, match="last moment that can be restored is revision 1 "):
@@ -281,6 +281,20 @@ def test_lost_segment_makes_the_metric_fall_back_until_a_new_base(rig, directory
     assert rig.metric(RESTORABLE) > lost.time_ms / 1000
     assert rig.metric("problems") > 0
     assert (rig.restore(revisions[0])[1], rig.restore()[1]) == ({"k": "a"}, {"k": "d"})
+    assert f"so that span ends at revision {revisions[0]} " in admin("spans", directory, "--verify").output
+
+
+@pytest.mark.parametrize("damage", ["deleted", "emptied", "truncated"])  # it has no checksum to reveal a flipped bit
+def test_loss_of_the_manifest_is_reported(rig, directory, damage, caplog):
+    rig.put("a")
+    DAMAGE[damage](directory / MANIFEST)
+    warning = f"{MANIFEST} is missing or damaged"
+    assert (rig.restore()[1], [warning in each for each in rig.warnings]) == ({"k": "a"}, [True])
+    assert admin("spans", directory).exit_code == 1
+    assert warning not in caplog.text
+    rig.start()
+    assert warning in caplog.text
+    assert admin("spans", directory).exit_code == 0
 
 
 @pytest.mark.parametrize("pattern", ["*", "*.base", "*.log"])
@@ -509,7 +523,7 @@ def test_once_does_whatever_is_due(kv_cluster, kv_client, directory):
             assert result.exit_code == 0, result.output
         (base,) = rig.files("base")
         assert base.revision == 4
-        assert Manifest.read(rig.storage, print).drill_ms > base.time_ms - 3_600_000
+        assert Manifest.read(rig.storage).drill_ms > base.time_ms - 3_600_000
 
 
 @pytest.mark.needs("promtool")

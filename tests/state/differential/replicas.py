@@ -1,5 +1,6 @@
 """Stores that apply the same slots after different pasts, and the run that compares them (Determinism)."""
 
+import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,7 +16,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue, LeaseGrantRequest
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
-from kvstore.admin.archive import Archive, File
+from kvstore.admin.archive import MANIFEST, Archive, File, Manifest
 from kvstore.admin.restore import write_backup
 from kvstore.admin.urls import Location
 from kvstore.paxos.types import Configuration, Payload, Value
@@ -134,8 +135,11 @@ class ArchivedLog:
         store = self._store
         file = self._file(store.applied_end - len(self._values), "log")
         segment = LogReadResponse(values=self._values, applied_end=file.end, state_hash=store.state_hash)
+        segment.header.cluster_id = 1
         content = segment.SerializeToString()
         self._location.write(file.name, content + file.digest(content))
+        manifest = Manifest(segment.header.cluster_id, end=file.end)
+        self._location.write(MANIFEST, json.dumps(manifest._asdict()).encode())
         self._values = []
 
     def check_latest(self) -> None:

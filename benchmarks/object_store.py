@@ -10,7 +10,14 @@ from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.system import processes
 
 _SERVICES: Final = ("s3", "master", "volume", "filer")
-_PROBE: Final = "import s3fs; s = s3fs.S3FileSystem(); s.mkdirs('test', exist_ok=True); s.pipe('test/probe', b'x')"
+# In its first 15 s the server holds up writes if it has any data, so on an empty one only the second write tells.
+_PROBE: Final = """
+import s3fs
+files = s3fs.S3FileSystem()
+files.mkdirs("test", exist_ok=True)
+for _ in range(2):
+    files.pipe("test/probe", b"x")
+"""
 
 
 class ObjectStore:
@@ -38,7 +45,7 @@ class ObjectStore:
         self._processes: list[processes.Process] = []
 
     def start(self) -> None:
-        """Start the server, and wait until it accepts writes. With existing data, it refuses them for 15 s."""
+        """Start the server, and wait until it accepts writes without delay, which takes about 20 s."""
         self._processes = [server := processes.spawn(self._command, log=self._log, environment=self.environment)]
         probe = ["env", *map("=".join, self.environment.items()), sys.executable, "-c", _PROBE]
         while subprocess.run(probe, capture_output=True, check=False).returncode:

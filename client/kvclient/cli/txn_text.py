@@ -13,9 +13,8 @@ starting with `#` are comments. Bytes that are not valid UTF-8 are preserved.
 
 import operator
 import re
-import shlex
 
-from kvclient.cli.common import INT64_MAX
+from kvclient.cli.common import INT64_MAX, preview
 from kvclient.model.keys import to_bytes
 from kvclient.model.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
@@ -27,6 +26,10 @@ _KEY = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\()])+"""
 _COMPARISON = re.compile(
     rf"(?P<target>value|version|create|mod|lease)\s*\(\s*(?P<key>{_KEY})\s*\)\s*"
     rf"(?P<relation>!=|[=<>])\s*(?P<operand>{_WORD})",
+    re.DOTALL,
+)
+_WORD_PART = re.compile(
+    r"""(?P<space>[ \t\r\n]+)|"(?P<double>[^"\\]*(?:\\.[^"\\]*)*)"|'([^']*)'|\\(.)|([^ \t\r\n"'\\]+)|(?P<stray>.)""",
     re.DOTALL,
 )
 _COMPARISON_FORM = 'expected TARGET("KEY") OP "OPERAND" (TARGET: value, version, create, mod, lease; OP: = != < >)'
@@ -42,7 +45,7 @@ def parse_transaction(text: bytes) -> TransactionBuilder:
     blocks = [*_split_blocks(text), [], []]
     for surplus in blocks[3:]:
         for line_number, line in surplus:
-            raise TxnSyntaxError(f"line {line_number}: unexpected {line!r} after the third block")
+            raise TxnSyntaxError(f"line {line_number}: unexpected {_excerpt(line)} after the third block")
     builder = TransactionBuilder()
     builder.when(*(_parse_comparison(line_number, line) for line_number, line in blocks[0]))
     builder.then(*(_parse_operation(line_number, line) for line_number, line in blocks[1]))
@@ -91,7 +94,7 @@ def _quote_after(line: str, quote: str) -> str:
 def _parse_comparison(line_number: int, line: str) -> Comparison:
     match = _COMPARISON.fullmatch(line)
     if match is None:
-        raise TxnSyntaxError(f"line {line_number}: {line!r}: {_COMPARISON_FORM}")
+        raise TxnSyntaxError(f"line {line_number}: {_excerpt(line)}: {_COMPARISON_FORM}")
     target, relation = match["target"], match["relation"]
     (key,), (operand,) = _split_words(line_number, match["key"]), _split_words(line_number, match["operand"])
     is_numeric = target != "value"
@@ -115,11 +118,24 @@ def _parse_operation(line_number: int, line: str) -> Operation:
         case ["del", "--prefix", key]:
             return Delete(key, prefix=True)
         case _:
-            raise TxnSyntaxError(f"line {line_number}: {line!r}: {_OPERATION_FORM}")
+            raise TxnSyntaxError(f"line {line_number}: {_excerpt(line)}: {_OPERATION_FORM}")
 
 
 def _split_words(line_number: int, text: str) -> list[str]:
-    try:
-        return shlex.split(text)
-    except ValueError as error:
-        raise TxnSyntaxError(f"line {line_number}: {text!r}: {error}") from None
+    """Split as `shlex.split` does, whose time is quadratic in the length of a word."""
+    words: list[list[str]] = [[]]
+    for part in _WORD_PART.finditer(text):
+        match part.lastgroup:
+            case "space":
+                words.append([])
+            case "double":
+                words[-1].append(re.sub(r'\\(["\\])', r"\1", part["double"]))
+            case "stray":  # `_split_blocks` has checked the quotes
+                raise TxnSyntaxError(f"line {line_number}: {_excerpt(text)}: No escaped character")
+            case _:
+                words[-1].extend(part.groups(""))
+    return ["".join(parts) for parts in words if parts]
+
+
+def _excerpt(text: str) -> str:
+    return f"'{preview(to_bytes(text))}'"

@@ -32,7 +32,7 @@ def test_live_and_history_bytes_by_prefix(kv_cluster, kv_client):
         return CliRunner().invoke(main, ["--endpoints", kv_cluster.endpoint(1), "--timeout=60", *arguments]).output
 
     assert run("usage").index("busy/") < run("usage").index("a/")
-    expected = {"prefix": "YS9iLw==", "keys": 1, "live_bytes": 25, "history_bytes": 0}
+    expected = {"prefix": "a/b/", "keys": 1, "live_bytes": 25, "history_bytes": 0}
     assert json.loads(run("-o", "json", "usage", "a/", "--limit=1")) == [expected]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner
-from kvclient.cli import main as kv_client
+from kvclient.cli.commands import main as kv_client
 
 from kvstore.cli import admin, cluster, etcd, server
 from kvstore.sim.cli.main import cli as kv_sim

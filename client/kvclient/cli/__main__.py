@@ -1,5 +1,5 @@
 """Entry point for `python -m kvclient.cli`."""
 
-from kvclient.cli.commands import main
+from kvclient.cli import main
 
-main(prog_name="kv-client")
+main()

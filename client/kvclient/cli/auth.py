@@ -1,5 +1,6 @@
 """The `kv-client user`, `role` and `auth` commands, which take the same arguments as etcdctl's."""
 
+import shlex
 import sys
 from collections.abc import Callable
 
@@ -7,7 +8,7 @@ import click
 
 from kvclient.api.auth import ACCESS_TYPES, Access
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, Settings
+from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error
 from kvclient.cli.suggestions import SuggestingGroup
 
 
@@ -220,13 +221,22 @@ def get_role(settings: Settings, name: str) -> None:
 @click.argument("name")
 @click.argument("access", type=click.Choice(ACCESS_TYPES))
 @_key_arguments
+@ALL_OPTION
 @click.pass_obj
 def grant_permission(
-    settings: Settings, name: str, access: Access, key: bytes, end: bytes | None, *, prefix: bool, from_key: bool
+    settings: Settings,
+    name: str,
+    access: Access,
+    key: bytes,
+    end: bytes | None,
+    *,
+    prefix: bool,
+    from_key: bool,
+    allows_all: bool,
 ) -> None:
     """Give the role NAME access to keys.
 
-    That is KEY, or the keys in [KEY, END).
+    That is KEY, or the keys in [KEY, END). There are no wildcards: use --prefix.
 
     \b
     Examples:
@@ -234,7 +244,17 @@ def grant_permission(
       kv-client role grant-permission shop readwrite --prefix shop/
     """
     range_end = _range_end(end, prefix=prefix, from_key=from_key)
+    if prefix or from_key:
+        check_prefix(key, allows_all=allows_all)
+    elif not key:
+        raise click.UsageError("KEY is empty; for all keys, use --prefix '' --all")
     settings.connect().auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
+    if not range_end and (b"*" in key or (key.endswith(b"/") and not prefix)):
+        stem = shlex.quote(preview(key.partition(b"*")[0]))
+        print_error(
+            f"warning: this covers only the literal {'prefix' if prefix else 'key'} {preview(key)}; "
+            f"for all keys that begin with {stem}, use --prefix {stem}"
+        )
     render.print_ok(settings.output)
 
 

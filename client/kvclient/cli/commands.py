@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from collections.abc import Iterator
 from typing import BinaryIO
 
 import click
@@ -12,11 +13,10 @@ from kvclient._connection.context import DEFAULT_TIMEOUT_S
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvclient._connection.retry import validate_timeout
 from kvclient.api.history import Moment
-from kvclient.cli import render
-from kvclient.cli.auth import auth, role, user
-from kvclient.cli.bench import bench
-from kvclient.cli.callers import callers
+from kvclient.blocking.api import Watch
+from kvclient.cli import denials, render
 from kvclient.cli.common import (
+    ALL_OPTION,
     BYTES,
     COMMAND_ARGUMENT,
     INT64_MAX,
@@ -27,6 +27,7 @@ from kvclient.cli.common import (
     Settings,
     check_command,
     check_key,
+    check_prefix,
     checked_by,
     fail,
     fail_on_errors,
@@ -38,22 +39,34 @@ from kvclient.cli.common import (
     until_interrupted,
 )
 from kvclient.cli.credentials import CredentialOptions, credential_options
-from kvclient.cli.export import export, import_
-from kvclient.cli.groups import group
-from kvclient.cli.history import diff, history, rollback
-from kvclient.cli.leases import elect, lease, lock
-from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
-from kvclient.cli.members import finalize_upgrade, member
+from kvclient.cli.dispatch import LazyCommands
 from kvclient.cli.processes import interrupt_on_termination, run_command
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
-from kvclient.model.results import Event, RangeResult
-from kvclient.model.transaction import Compare, Get, Put
+from kvclient.model.keys import to_bytes
+from kvclient.model.results import Event
+from kvclient.model.transaction import Comparison, Delete, Get, Operation
 
 
 @click.group(
     cls=ErrorHandlingGroup,
+    commands=LazyCommands(
+        {
+            "auth": "auth user role",
+            "bench": "bench",
+            "callers": "callers",
+            "editing": "cas edit",
+            "environment": "exec",
+            "export": "export import",
+            "groups": "group",
+            "history": "history diff rollback",
+            "leases": "lock elect lease",
+            "listing": "ls",
+            "maintenance": "usage compaction alarm hashkv move-leader",
+            "members": "member finalize-upgrade",
+        }
+    ),
     sections={
-        "Keys": "put get del watch incr cas txn",
+        "Keys": "put get ls edit del watch exec incr cas txn",
         "Locks and leases": "lock elect group lease",
         "History": "history diff rollback",
         "Cluster": "status member move-leader finalize-upgrade",
@@ -74,6 +87,7 @@ from kvclient.model.transaction import Compare, Get, Put
     Errors are printed as one line on standard error.
 
     \b
+    The options above may stand anywhere before "--".
     Keys and values are raw bytes and need not be valid UTF-8.
     Put "--" before a key or value that starts with "-":  kv-client put -- -k -v
 
@@ -109,7 +123,7 @@ from kvclient.model.transaction import Compare, Get, Put
     "-o",
     "--output",
     type=OUTPUT_FORMATS,
-    help="Output format. JSON encodes keys and values in base64.  "
+    help="Output format. In JSON, what is not UTF-8 goes in key_base64 or value_base64.  "
     "[default: table for status, member list and hashkv; otherwise plain]",
 )
 @credential_options
@@ -126,7 +140,7 @@ def main(
       kv-client get greeting
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379 status
       kv-client --cacert ca.crt --user web get greeting
-      KV_ENDPOINTS=10.0.0.1:2379 kv-client -o json get --prefix user/
+      KV_ENDPOINTS=10.0.0.1:2379 kv-client get --prefix user/ -o json
     """
     is_default = ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT
     ctx.obj = Settings(",".join(endpoints), timeout, output, credentials, has_default_endpoints=is_default)
@@ -141,7 +155,8 @@ def main(
 def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, ttl: int | None) -> None:
     """Set KEY to VALUE.
 
-    If VALUE is "-", the value is read from standard input. Prints OK.
+    If VALUE is "-", the value is read from standard input. Empty input is refused, because a program that fails
+    leaves just that; for an empty value, pass ''. Without --ttl or --lease, KEY becomes permanent. Prints OK.
 
     \b
     Examples:
@@ -154,6 +169,8 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
         raise click.UsageError("--lease and --ttl are mutually exclusive")
     if value == b"-":
         value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
+        if not value:
+            raise click.UsageError("standard input is empty, so nothing was written; for an empty value, pass ''")
     render.print_ok(settings.output, revision=settings.connect().put(key, value, lease=lease_id, ttl=ttl).revision)
 
 
@@ -165,10 +182,19 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 )
 @revision_option("Revision to read at; 0 for the latest.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
+@click.option("--raw", is_flag=True, help="Print exactly the bytes of the value, without a newline.")
 @click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
 @click.pass_obj
 def get(
-    settings: Settings, key: bytes, *, prefix: bool, limit: int, rev: Moment, keys_only: bool, serializable: bool
+    settings: Settings,
+    key: bytes,
+    *,
+    prefix: bool,
+    limit: int,
+    rev: Moment,
+    keys_only: bool,
+    raw: bool,
+    serializable: bool,
 ) -> None:
     """Print the value of KEY.
 
@@ -178,12 +204,15 @@ def get(
     \b
     Examples:
       kv-client get greeting
+      kv-client get photo --raw > photo.jpg
       kv-client get --prefix user/ --limit 10
       kv-client get --prefix '' --keys-only
       kv-client get greeting --rev 17
       kv-client get greeting --rev 2026-12-24T09:00:00Z
     """
     check_key(key, prefix=prefix)
+    if raw and (prefix or keys_only or settings.output in ("json", "table")):
+        raise click.UsageError("--raw prints one value, so it excludes --prefix, --keys-only, -o json and -o table")
     client = settings.connect()
     if prefix:
         result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
@@ -191,7 +220,10 @@ def get(
         result = client.range(  # unlike get(), returns a RangeResult
             key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
         )
-    render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
+    if raw:
+        click.echo(b"".join(kv.value for kv in result), nl=False)
+    else:
+        render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
         fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{_prefix_hint(key)}")
 
@@ -207,15 +239,19 @@ def _prefix_hint(key: bytes) -> str:
 @main.command(name="del")
 @click.argument("key", type=BYTES)
 @PREFIX_OPTION
+@ALL_OPTION
 @click.pass_obj
-def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
+def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) -> None:
     """Delete KEY and print the number of deleted keys.
 
     \b
     Examples:
       kv-client del greeting
       kv-client del --prefix user/
+      kv-client del --prefix '' --all
     """
+    if prefix:
+        check_prefix(key, allows_all=allows_all)
     result = settings.connect().delete(key, prefix=prefix)
     render.print_delete(result, settings.output)
     if not result.deleted and not prefix and (hint := _prefix_hint(key)):
@@ -223,37 +259,10 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
 
 
 @main.command()
-@click.argument("key", type=BYTES)
-@click.argument("values", type=BYTES, nargs=-1, required=True, metavar="[OLD] NEW")
-@click.option("--absent", is_flag=True, help="Require that KEY does not exist. Omit OLD.")
-@click.pass_obj
-def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bool) -> None:
-    """Compare and swap: set KEY to NEW if its value is OLD.
-
-    Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
-
-    \b
-    Examples:
-      kv-client cas leader alice bob
-      kv-client cas --absent leader alice
-    """
-    if len(values) != (1 if absent else 2):
-        raise click.UsageError("--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW")
-    condition = Compare.absent(key) if absent else Compare.value(key) == values[0]
-    result = settings.connect().txn().when(condition).then(Put(key, values[-1])).otherwise(Get(key)).commit()
-    render.print_cas(result, settings.output)
-    if not result.succeeded:
-        match result.results:
-            case (RangeResult(kvs=(current, *_)),):
-                fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {preview(key)} is {preview(current.value)}")
-            case _:
-                fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
-
-
-@main.command()
 @click.argument("file", type=click.File("rb"), default="-")
+@ALL_OPTION
 @click.pass_obj
-def txn(settings: Settings, file: BinaryIO) -> None:
+def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     """Run a transaction from FILE or standard input.
 
     The input has three blocks, each ended by a blank line: the comparisons, the operations to run if all are true, and
@@ -285,6 +294,13 @@ def txn(settings: Settings, file: BinaryIO) -> None:
         parsed = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
+    parts: list[Comparison | Operation] = [*parsed.comparisons, *parsed.success, *parsed.failure]
+    if not parts:
+        raise click.UsageError("the input has no comparison and no operation")
+    for part in parts:
+        if isinstance(part, Delete) and part.prefix:
+            check_prefix(to_bytes(part.key), allows_all=allows_all)
+    denials.note_keys((to_bytes(part.key), isinstance(part, Get | Delete) and part.prefix) for part in parts)
     transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
     render.print_txn(transaction.commit(), settings.output)
 
@@ -295,9 +311,17 @@ def txn(settings: Settings, file: BinaryIO) -> None:
 @PREFIX_OPTION
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
+@click.option("--per-revision", is_flag=True, help="Run COMMAND once for all events of a revision.")
 @click.pass_obj
 def watch(
-    settings: Settings, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: Moment, prev_kv: bool
+    settings: Settings,
+    key: bytes,
+    command: tuple[bytes, ...],
+    *,
+    prefix: bool,
+    rev: Moment,
+    prev_kv: bool,
+    per_revision: bool,
 ) -> None:
     """Print changes to KEY until interrupted.
 
@@ -309,25 +333,46 @@ def watch(
     DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, kv-client exits with its exit code.
     SIGTERM or SIGHUP stops COMMAND too.
 
+    With --per-revision, COMMAND runs once for a whole transaction, import or rollback. It gets KV_EVENT_REVISION, and
+    the events on standard input, as with -o json.
+
     \b
     Examples:
       kv-client watch greeting
+      kv-client watch --prefix app/ --per-revision -- systemctl reload app
       kv-client -o json watch --prefix config/ --rev 17 --prev-kv
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
     """
     check_key(key, prefix=prefix)
     check_command(command)  # etcdctl would take it for the end of a range
+    if per_revision and not command:
+        raise click.UsageError("--per-revision needs a COMMAND after --")
     client = settings.connect()
     with (
         until_interrupted(),
         interrupt_on_termination(),
         client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events,
     ):
-        for event in events:
-            if not command:
+        if not command:
+            for event in events:
                 render.print_event(event, settings.output, prev_kv=prev_kv)
-            elif code := run_command(command, _event_environment(event), stdin=event.value or b""):
+            return
+        for environment, stdin in _command_inputs(events, per_revision=per_revision):
+            if code := run_command(command, environment, stdin=stdin):
                 sys.exit(code)
+
+
+def _command_inputs(events: Watch, *, per_revision: bool) -> Iterator[tuple[dict[str, bytes], bytes]]:
+    """Yield the variables and the standard input for each run of a watch's command."""
+    lines = []
+    for event in events:
+        if not per_revision:
+            yield _event_environment(event), event.value or b""
+            continue
+        lines.append(render.json_line(render.event_json(event)))
+        if events.revision >= event.revision:  # this was the revision's last event
+            yield {"KV_EVENT_REVISION": b"%d" % event.revision}, b"".join(lines)
+            lines.clear()
 
 
 def _event_environment(event: Event) -> dict[str, bytes]:
@@ -383,8 +428,3 @@ def _read_input(file: BinaryIO | None) -> bytes:
         return file.read()
     except OSError as error:
         raise click.UsageError(f"cannot read the input: {error.strerror}") from None
-
-
-_ADMINISTRATION = (alarm, auth, callers, compaction, finalize_upgrade, hashkv, member, move_leader, role, usage, user)
-for command in (bench, diff, elect, export, group, history, import_, lease, lock, rollback, *_ADMINISTRATION):
-    main.add_command(command)

@@ -14,10 +14,19 @@ import click
 
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
-from kvclient.cli import diagnosis
+from kvclient.cli import denials, diagnosis
 from kvclient.cli.credentials import CredentialOptions
+from kvclient.cli.dispatch import move_global_options_first
 from kvclient.cli.sections import SectionedGroup
-from kvclient.errors import DeadlineExceeded, KvError, NotAcquired, TlsError, Unavailable, UnknownOutcome
+from kvclient.errors import (
+    DeadlineExceeded,
+    KvError,
+    NotAcquired,
+    PermissionDenied,
+    TlsError,
+    Unavailable,
+    UnknownOutcome,
+)
 from kvclient.model.keys import to_printable
 
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
@@ -58,10 +67,13 @@ class Settings:
     def connect(self, *, pipelined: bool = False) -> Client:
         """Create a client that is closed when the command ends. Few commands make enough calls to need `pipelined`."""
         client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=pipelined)
+        denials.note_command()
         return click.get_current_context().with_resource(client)
 
     def explain(self, error: KvError) -> str:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
+        if isinstance(error, PermissionDenied):
+            return f"{error}; {denials.describe(self.credentials)}"
         # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
         if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
@@ -100,17 +112,18 @@ class ErrorHandlingGroup(SectionedGroup):
         try:
             code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
         except click.UsageError as error:
-            if isinstance(error, click.NoSuchOption) and self._has_option(error.option_name):
-                fail(ExitCode.USAGE, f"{error.option_name} must come before the command (see kv-client --help)")
             command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
-            is_number = isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit()
-            hint = " Write -- before a negative number" if is_number else ""
+            hint = _advise_on_option(error) if isinstance(error, click.NoSuchOption) else ""
             fail(ExitCode.USAGE, f"{error.format_message()}{hint} (see {command_path} --help)")
         except click.ClickException as error:
             fail(ExitCode.USAGE, error.format_message())
         except click.Abort:  # an interrupt before the command began
             fail(ExitCode.INTERRUPTED, "interrupted")
         sys.exit(code)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the global options, wherever they stand."""
+        return super().parse_args(ctx, move_global_options_first(self, args))
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand and map its exceptions to exit codes."""
@@ -135,8 +148,11 @@ class ErrorHandlingGroup(SectionedGroup):
             _silence_stdout()
             fail(ExitCode.FAILED, f"cannot write to standard output: {error.strerror}")
 
-    def _has_option(self, option: str) -> bool:
-        return any(option in param.opts for param in self.params)
+
+def _advise_on_option(error: click.NoSuchOption) -> str:
+    if error.ctx is not None and any(each.name == "command" for each in error.ctx.command.params):
+        return " Write -- before a COMMAND that has options"
+    return " Write -- before a negative number" if error.option_name[1:].isdigit() else ""
 
 
 def print_error(text: str) -> None:
@@ -220,7 +236,14 @@ def parse_ttl(value: str | int) -> int:
 
 
 PREFIX_OPTION: Final = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
+ALL_OPTION: Final = click.option("--all", "allows_all", is_flag=True, help="Allow an empty prefix, which is every key.")
 COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+
+
+def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
+    """Raise a usage error if a change would cover every key, as after an unset shell variable, without `--all`."""
+    if not prefix and not allows_all:
+        raise click.UsageError("the prefix is empty, so it matches every key; if you mean that, add --all")
 
 
 def check_key(key: bytes, *, prefix: bool) -> None:

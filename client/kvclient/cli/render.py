@@ -1,7 +1,7 @@
 """Output formatting for `kv-client`.
 
 The `output` argument is "plain", "json", "table", or None for the command's default. Plain output contains the stored
-bytes unchanged. JSON is one line with etcdctl's field names and base64-encoded keys and values.
+bytes unchanged. JSON is one line with etcdctl's field names and with keys and values as in `text_field`.
 """
 
 import base64
@@ -9,7 +9,6 @@ import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, assert_never
 
 import click
@@ -87,7 +86,7 @@ def print_number(field: str, value: int, output: str | None) -> None:
 def print_group(members: dict[str, bytes], output: str | None) -> None:
     """Print the escaped id and data of one member per line."""
     if output == "json":
-        _print_json([{"id": member_id, "value": _base64(data)} for member_id, data in members.items()])
+        print_json([{"id": member_id, **text_field("value", data)} for member_id, data in members.items()])
         return
     for member_id, data in members.items():
         click.echo(f"{to_printable(to_bytes(member_id))}\t{to_printable(data)}")
@@ -101,7 +100,7 @@ def print_delete(result: DeleteResult, output: str | None) -> None:
 def print_cas(result: TxnResult, output: str | None) -> None:
     """Print OK if a compare-and-swap succeeded. The caller reports a mismatch on stderr."""
     if output == "json":
-        _print_json(_txn_json(result))
+        print_json(_txn_json(result))
     elif result.succeeded:
         click.echo(b"OK")
 
@@ -109,7 +108,7 @@ def print_cas(result: TxnResult, output: str | None) -> None:
 def print_range(result: RangeResult, output: str | None, *, keys: bool, values: bool) -> None:
     """Print a range. `keys` and `values` say whether plain output includes the keys and the values."""
     if output == "json":
-        _print_json(_result_json(result))
+        print_json(_result_json(result))
     elif output == "table":
         print_table(KEY_COLUMNS, map(_key_row, result.kvs))
     else:
@@ -123,7 +122,7 @@ def print_range(result: RangeResult, output: str | None, *, keys: bool, values: 
 def print_txn(result: TxnResult, output: str | None) -> None:
     """Print which branch ran, followed by the result of each operation."""
     if output == "json":
-        _print_json(_txn_json(result))
+        print_json(_txn_json(result))
         return
     click.echo("SUCCESS" if result.succeeded else "FAILURE")
     for item in result.results:
@@ -181,8 +180,8 @@ def print_permissions(permissions: Sequence[Permission], output: str | None) -> 
 
 
 def _permission_json(permission: Permission) -> dict[str, str]:
-    key, end = _base64(permission.key), _base64(permission.range_end)
-    return {"permType": permission.access.upper(), "key": key, "range_end": end}
+    key, end = text_field("key", permission.key), text_field("range_end", permission.range_end)
+    return {"permType": permission.access.upper(), **key, **end}
 
 
 def _describe_keys(permission: Permission) -> str:
@@ -212,7 +211,7 @@ def event_type(event: Event) -> str:
 
 def event_json(event: Event) -> dict[str, Any]:
     """Convert an event to etcd's JSON form."""
-    kv = {"key": _base64(event.key), "mod_revision": event.revision} if event.kv is None else kv_json(event.kv)
+    kv = {**text_field("key", event.key), "mod_revision": event.revision} if event.kv is None else kv_json(event.kv)
     previous = {} if event.prev_kv is None else {"prev_kv": kv_json(event.prev_kv)}
     return {"type": event_type(event), "kv": kv, **previous}
 
@@ -238,7 +237,7 @@ def print_grant(status: LeaseStatus, output: str | None) -> None:
 def print_lease_ids(ids: Sequence[int], output: str | None) -> None:
     """Print one lease id per line."""
     if output == "json":
-        _print_json({"leases": [{"ID": lease_id} for lease_id in ids]})
+        print_json({"leases": [{"ID": lease_id} for lease_id in ids]})
     else:
         for lease_id in ids:
             click.echo(f"{lease_id:x}")
@@ -266,7 +265,10 @@ def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
     """Print one row per prefix."""
     size = str if output == "plain" else _format_size
     rows = [[to_printable(u.prefix), str(u.keys), size(u.live_bytes), size(u.history_bytes)] for u in results]
-    document = [asdict(usage) | {"prefix": _base64(usage.prefix)} for usage in results]
+    document = [
+        {**text_field("prefix", u.prefix), "keys": u.keys, "live_bytes": u.live_bytes, "history_bytes": u.history_bytes}
+        for u in results
+    ]
     _print_rows(output, document, ("prefix", "keys", "live", "history"), rows)
 
 
@@ -289,7 +291,7 @@ def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None
 
 def _print_result(output: str | None, document: object, line: bytes) -> None:
     if output == "json":
-        _print_json(document)
+        print_json(document)
     else:
         click.echo(line)
 
@@ -297,7 +299,7 @@ def _print_result(output: str | None, document: object, line: bytes) -> None:
 def _print_rows(output: str | None, document: object, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print `document` as JSON, or else a table, which for plain output is tab-separated and has no header."""
     if output == "json":
-        _print_json(document)
+        print_json(document)
     elif output == "plain":
         for row in rows:
             click.echo("\t".join(row))
@@ -351,8 +353,31 @@ def _format_size(size_bytes: int) -> str:
 # JSON
 
 
-def _print_json(document: object) -> None:
-    click.echo(json.dumps(document))
+def json_line(document: object) -> bytes:
+    """Encode a document as one line of UTF-8, whatever the locale."""
+    return json.dumps(document, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
+
+
+def print_json(document: object) -> None:
+    """Print a document as one line."""
+    click.echo(json_line(document), nl=False)
+
+
+def text_field(name: str, raw: bytes) -> dict[str, str]:
+    """Return `{name: text}` if `raw` is valid UTF-8, and otherwise `{name + "_base64": base64}`."""
+    try:
+        return {name: raw.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(raw).decode()}
+
+
+def text_list_fields(name: str, items: Iterable[bytes]) -> dict[str, list[str]]:
+    """Return the items that are valid UTF-8 under `name`, and the others, if any, under `name + "_base64"`."""
+    fields: dict[str, list[str]] = {name: []}
+    for item in items:
+        for field, text in text_field(name, item).items():
+            fields.setdefault(field, []).append(text)
+    return fields
 
 
 def _result_json(result: OperationResult) -> dict[str, Any]:
@@ -384,13 +409,13 @@ def _txn_json(result: TxnResult) -> dict[str, Any]:
 
 
 def kv_json(kv: KeyValue) -> dict[str, Any]:
-    """Convert a key to etcdctl's JSON."""
+    """Convert a key to JSON, with etcdctl's field names."""
     return {
-        "key": _base64(kv.key),
+        **text_field("key", kv.key),
         "create_revision": kv.create_revision,
         "mod_revision": kv.mod_revision,
         "version": kv.version,
-        "value": _base64(kv.value),
+        **text_field("value", kv.value),
         "lease": kv.lease,
     }
 
@@ -434,7 +459,7 @@ def _lease_json(lease: LeaseStatus) -> dict[str, Any]:
         "ID": lease.lease_id,
         "TTL": lease.ttl_s,
         "grantedTTL": lease.granted_ttl_s,
-        "keys": list(map(_base64, lease.keys)),
+        **text_list_fields("keys", lease.keys),
     }
 
 
@@ -442,7 +467,3 @@ def _hash_json(result: EndpointHash) -> dict[str, Any]:
     if result.error is not None:
         return {"endpoint": result.endpoint, "error": result.error.message or result.error.code.phrase}
     return {field: getattr(result, field) for field in _HASH_FIELDS}
-
-
-def _base64(raw: bytes) -> str:
-    return base64.b64encode(raw).decode()

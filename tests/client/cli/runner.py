@@ -6,8 +6,8 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
-import kvclient.cli
 import pytest
+from kvclient.cli.commands import main
 
 from tests.waiting import WAIT_S
 
@@ -39,7 +39,7 @@ class CliRunner:
             patch.setattr(sys, "stdout", io.TextIOWrapper(out, write_through=True))
             patch.setattr(sys, "stderr", io.TextIOWrapper(err, write_through=True))
             with pytest.raises(SystemExit) as exit_:
-                kvclient.cli.main(list(arguments), prog_name="kv-client")
+                main(list(arguments), prog_name="kv-client")
             return CliResult(int(exit_.value.code or 0), out.getvalue(), err.getvalue().decode())
 
     def ok(self, *arguments: str, stdin: bytes = b"") -> bytes:

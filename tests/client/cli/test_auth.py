@@ -36,7 +36,7 @@ def test_users_roles_and_permissions(cli):
         ("read", ["--prefix", ""], "all keys"),
         ("read", ["--from-key", ""], "all keys"),
     ):
-        cli.ok("role", "grant-permission", "shop", access, *keys)
+        cli.ok("role", "grant-permission", "shop", access, *keys, "--all")
         assert cli.ok("role", "get", "shop").decode().split() == [access, *shown.split()]
         cli.ok("role", "revoke-permission", "shop", *keys)
     cli.ok("user", "revoke-role", "web", "shop")

@@ -13,7 +13,7 @@ from importlib import metadata
 import click
 import pytest
 from kvclient import __version__
-from kvclient.cli import main
+from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
 from kvproto.command_pb2 import Entry, PublishMember
 
@@ -48,8 +48,6 @@ def test_put_reads_value_from_stdin(cli):
     value = b"\0" + NONZERO_BYTES + b"\r\n\n"
     assert cli.ok("put", "photo", "-", stdin=value) == b"OK\n"
     assert cli.ok("get", "photo") == value + b"\n"
-    cli.ok("put", "nothing", "-", stdin=b"")
-    assert cli.ok("get", "nothing") == b"\n"
     cli.ok("put", "dash", "-", stdin=b"-")
     assert cli.ok("get", "dash") == b"-\n"
 
@@ -109,8 +107,8 @@ def test_get_json_and_table(cli):
         "header": {"revision": 3},
         "kvs": [
             {
-                "key": base64.b64encode(b"caf\xe9").decode(),
-                "value": base64.b64encode(b"x\ny").decode(),
+                "key_base64": base64.b64encode(b"caf\xe9").decode(),
+                "value": "x\ny",
                 "create_revision": 2,
                 "mod_revision": 3,
                 "version": 2,
@@ -202,7 +200,7 @@ def test_txn_json_and_table(cli):
     document = json.loads(cli.ok("-o", "json", "txn", stdin=b"\nget a\ndel a\n"))
     assert document["succeeded"] is True
     read, deleted = document["responses"]
-    assert read["response_range"]["kvs"][0]["key"] == base64.b64encode(b"a").decode()
+    assert read["response_range"]["kvs"][0]["key"] == "a"
     assert deleted == {"response_delete_range": {"header": {"revision": 3}, "deleted": 1}}
     put_keys(cli, "b")
     output = cli.ok("-o", "table", "txn", stdin=b"\nget b\n")

@@ -60,9 +60,9 @@ from tests.waiting import WAIT_S
         (["--endpoints", ",", "get", "a"], "no endpoint"),
         (["--endpoints", "ftp://a", "get", "a"], "only http://"),
         (["-o", "yaml", "get", "a"], "'yaml' is not one of"),
-        (["get", "a", "-o", "json"], "-o must come before the command (see kv-client --help)"),
+        (["get", "a", "-o"], "requires an argument"),
         (["put", "a", "-5"], "Write -- before a negative number"),
-        (["lease", "list", "--endpoints=a"], "--endpoints must come before the command"),
+        (["lock", "a", "echo", "--timeout", "5"], "Write -- before a COMMAND"),
     ],
 )
 def test_usage_error_exits_with_2_and_sends_nothing(cli, server, arguments, message):
@@ -115,7 +115,7 @@ def test_options_override_environment_variables(monkeypatch, server):
         (["delete", "a/1"], b"1\n"),
         (["rm", "--prefix", "a/"], b"1\n"),
         (["list"], b"a/1\nz\n"),
-        (["ls", "a/"], b"a/1\n"),
+        (["keys", "a/"], b"a/1\n"),
         (["list", "--limit", "1"], b"a/1\n"),
     ],
 )

@@ -4,7 +4,6 @@ import json
 import signal
 import subprocess
 import sys
-from base64 import b64encode
 
 import pytest
 from kvclient import Client, Put
@@ -65,8 +64,8 @@ def test_watch_json(start_cli, client):
     client.delete("a")
     watch = start_cli("-o", "json", "watch", "a", "--rev", "1", "--prev-kv")
     put, deleted = (json.loads(watch.stdout.readline()) for _ in range(2))
-    assert (put["type"], put["kv"]["value"], "prev_kv" in put) == ("PUT", b64encode(b"one").decode(), False)
-    assert (deleted["type"], deleted["kv"]) == ("DELETE", {"key": b64encode(b"a").decode(), "mod_revision": 3})
+    assert (put["type"], put["kv"]["value"], "prev_kv" in put) == ("PUT", "one", False)
+    assert (deleted["type"], deleted["kv"]) == ("DELETE", {"key": "a", "mod_revision": 3})
     assert deleted["prev_kv"] == put["kv"]
 
 

@@ -1,0 +1,54 @@
+"""Says who was denied what. The server's message names neither, because etcd's clients match its exact text."""
+
+from collections.abc import Iterable
+from typing import Final
+
+import click
+
+from kvclient.cli.credentials import CredentialOptions
+from kvclient.model.keys import to_printable
+
+_COMMAND: Final = "kvclient.command"  # this and the next are keys of `Context.meta`
+_KEYS: Final = "kvclient.keys"
+_NAMED_KEYS_MAX: Final = 10
+
+
+def note_command() -> None:
+    """Remember the running command, whose context has ended by the time that its error is reported."""
+    ctx = click.get_current_context()
+    ctx.meta[_COMMAND] = ctx
+
+
+def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
+    """Remember the keys of a request, each with whether it is a prefix, if the command's arguments do not show them."""
+    click.get_current_context().meta[_KEYS] = list(dict.fromkeys(keys))
+
+
+def describe(credentials: CredentialOptions) -> str:
+    """Name the user, the command and its keys, and say where to look up the permissions."""
+    current = click.get_current_context()
+    ctx = current.meta.get(_COMMAND, current)
+    keys = ctx.meta.get(_KEYS) or _keys_in_arguments(ctx)
+    names = [f"the {'prefix' if prefix else 'key'} '{to_printable(key)}'" for key, prefix in keys[:_NAMED_KEYS_MAX]]
+    more = f" and {len(keys) - len(names)} more" if len(keys) > len(names) else ""
+    target = f" on {', '.join(names)}{more}" if names else ""
+    name = (credentials.user or "").partition(":")[0]
+    user = name or (f"of the certificate {credentials.cert}" if credentials.cert else "of this connection")
+    return (
+        f"the user {user} may not run `{ctx.command_path}`{target}. "
+        f"See `kv-client user get {name or 'NAME'}` and `kv-client role get ROLE`"
+    )
+
+
+def _keys_in_arguments(ctx: click.Context) -> list[tuple[bytes, bool]]:
+    match ctx.params:
+        case {"key": bytes(key)}:
+            return [(key, bool(ctx.params.get("prefix")))]
+        case {"prefix": bytes(prefix)} | {"folder": bytes(prefix)}:
+            return [(prefix, True)]
+        case {"prefix": tuple(prefixes)}:
+            return [(each, True) for each in prefixes]
+        case {"name": bytes(name)}:  # of a lock, election or group
+            return [(name + b"/", True)]
+        case _:
+            return []

@@ -1,0 +1,67 @@
+"""Finds the command and the global options in the arguments of `kv-client`."""
+
+import importlib
+from collections import UserDict
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any
+
+import click
+
+
+class LazyCommands(UserDict[str, Any]):
+    """Maps names to commands, and imports each command's module on first use, so that none slows down the others.
+
+    Args:
+        modules: For each module of this package, the names of its commands, separated by spaces.
+    """
+
+    def __init__(self, modules: Mapping[str, str]) -> None:
+        super().__init__({name: module for module, names in modules.items() for name in names.split()})
+
+    def __getitem__(self, name: str) -> click.Command:
+        entry: click.Command | str = self.data[name]
+        if isinstance(entry, click.Command):
+            return entry
+        members = vars(importlib.import_module(f"kvclient.cli.{entry}")).values()
+        return next(each for each in members if isinstance(each, click.Command) and each.name == name)
+
+
+def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> list[str]:
+    """Move the options of `root` ahead of the command's name, which is the only place where click accepts them.
+
+    Nothing moves from behind `--`, or from behind the name of a program to run, for which it may have been meant.
+    """
+    moved: list[str] = []
+    kept: list[str] = []
+    command: click.Command = root
+    position = 0  # among the arguments of `command`
+    words = iter(arguments)
+    for word in words:
+        is_option = word.startswith("-") and word != "-"
+        if word == "--" or (not is_option and _is_program(command, position)):
+            kept += [word, *words]
+        elif is_option:
+            flag = word.partition("=")[0] if word.startswith("--") else word[:2]
+            owner = next((each for each in (command, root) if _takes_value(each, flag)), None)
+            needs_value = owner is not None and word == flag
+            value = list(islice(words, 1)) if needs_value else []
+            if owner is root and needs_value and not value:
+                return [word]  # for click to report; moved, it would take the command's name as its value
+            (moved if owner is root else kept).extend([word, *value])
+        else:
+            kept.append(word)
+            if isinstance(command, click.Group):
+                command = command.commands.get(word, command)
+            else:
+                position += 1
+    return moved + kept
+
+
+def _takes_value(command: click.Command, flag: str) -> bool:
+    return any(isinstance(each, click.Option) and flag in each.opts and not each.is_flag for each in command.params)
+
+
+def _is_program(command: click.Command, position: int) -> bool:
+    names = [each.name for each in command.params if isinstance(each, click.Argument)]
+    return names[position:] == ["command"]

@@ -1,0 +1,152 @@
+"""`kv-client cas` and `kv-client edit`: change a value only if it still is what the user saw."""
+
+import os
+import re
+import shlex
+import shutil
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import click
+
+from kvclient.blocking.client import Client
+from kvclient.cli import render
+from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview, print_error
+from kvclient.model.results import KeyValue, RangeResult, TxnResult
+from kvclient.model.transaction import Compare, Get, Put
+
+_FILE_NAME_LENGTH_MAX: Final = 100
+
+
+@click.command()
+@click.argument("key", type=BYTES)
+@click.argument("values", type=BYTES, nargs=-1, required=True, metavar="[OLD] NEW")
+@click.option("--absent", is_flag=True, help="Require that KEY does not exist. Omit OLD.")
+@click.option("--keep-ttl", is_flag=True, help="Keep the TTL or lease of KEY, without renewing it.")
+@click.pass_obj
+def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bool, keep_ttl: bool) -> None:
+    """Compare and swap: set KEY to NEW if its value is OLD.
+
+    Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
+
+    Without --keep-ttl, a key that has a TTL or a lease becomes permanent, as with put, and a warning says so.
+
+    \b
+    Examples:
+      kv-client cas leader alice bob
+      kv-client cas --absent leader alice
+      kv-client cas --keep-ttl session/ada here away
+    """
+    if len(values) != (1 if absent else 2):
+        raise click.UsageError("--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW")
+    result, found = _swap(settings.connect(), key, None if absent else values[0], values[-1], keeps_lease=keep_ttl)
+    render.print_cas(result, settings.output)
+    if not result.succeeded:
+        if found is None:
+            fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
+        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {preview(key)} is {preview(found.value)}")
+    if found is not None and found.lease and not keep_ttl:
+        print_error(f"warning: {preview(key)} had a TTL or a lease, and is now permanent; --keep-ttl prevents that")
+
+
+def _swap(
+    client: Client, key: bytes, old: bytes | None, new: bytes, *, keeps_lease: bool
+) -> tuple[TxnResult, KeyValue | None]:
+    """Write `new` if the value is `old`, where None means absent. Return the result, and the key as it was found."""
+    lease = 0
+    while True:
+        transaction = client.txn().when(Compare.absent(key) if old is None else Compare.value(key) == old)
+        if keeps_lease:
+            transaction.when(Compare.lease(key) == lease)
+        result = transaction.then(Get(key), Put(key, new, lease)).otherwise(Get(key)).commit()
+        read = result.results[0]
+        assert isinstance(read, RangeResult)
+        found = next(iter(read), None)
+        if result.succeeded or found is None or found.value != old:
+            return replace(result, results=result.results[-1:]), found
+        lease = found.lease  # only the lease was other than assumed
+
+
+@click.command()
+@click.argument("key", type=BYTES)
+@click.pass_obj
+def edit(settings: Settings, key: bytes) -> None:
+    """Change the value of KEY in your editor.
+
+    The editor is $VISUAL, $EDITOR or vi. KEY keeps its TTL or lease, and is created if it does not exist. The bytes are
+    stored as you save them, except that a value without a final newline does not gain the one that editors add.
+
+    Nothing is written if you change nothing. Nor if you empty the file, the editor fails, or someone else changes the
+    value meanwhile; the exit code is then 1. Whenever your version cannot be stored, it stays in a file that only you
+    can read, whose name is printed.
+
+    \b
+    Examples:
+      kv-client edit app/db/host
+      EDITOR='code --wait' kv-client edit app/routes.json
+    """
+    if not key:
+        raise click.UsageError("KEY is empty")
+    client = settings.connect()
+    current = client.get(key)
+    old = b"" if current is None else current.value
+    path = _create_draft(key, old)
+    has_succeeded = _run_editor(path)
+    new = _read_draft(path, old)
+    is_unsaved = new not in (old, b"")
+    try:
+        if not has_succeeded:
+            fail(ExitCode.NEGATIVE_RESULT, "the editor failed, so nothing was written; VISUAL or EDITOR selects it")
+        if new == old:
+            print_error(f"{preview(key)} was not changed")
+            return
+        if not new:
+            fail(ExitCode.NEGATIVE_RESULT, "the file is empty, so nothing was written; use del KEY, or put KEY ''")
+        result, found = _swap(client, key, None if current is None else old, new, keeps_lease=True)
+        if not result.succeeded:
+            change = "was deleted or expired" if found is None else f"was changed in revision {found.mod_revision}"
+            fail(ExitCode.NEGATIVE_RESULT, f"{preview(key)} {change} while you edited it, so nothing was written")
+        is_unsaved = False
+    finally:
+        if is_unsaved:
+            print_error(f"edit the key again to merge your version, which is kept in {path}")
+        else:
+            shutil.rmtree(path.parent, ignore_errors=True)
+    render.print_ok(settings.output, revision=result.revision)
+
+
+def _create_draft(key: bytes, value: bytes) -> Path:
+    """Write a file that ends like `key`, for syntax highlighting. Its private directory hides swap files too."""
+    name = re.sub(rb"[^\w.-]", b"_", key[-_FILE_NAME_LENGTH_MAX:]).decode()
+    try:
+        path = Path(tempfile.mkdtemp(prefix="kv-edit-"), f"kv-{name}")
+        path.touch(mode=0o600)
+        path.write_bytes(value)
+    except OSError as error:
+        fail(ExitCode.FAILED, f"cannot write a temporary file: {error.strerror}; set TMPDIR to another directory")
+    return path
+
+
+def _run_editor(path: Path) -> bool:
+    """Run the user's editor, which is a shell command, and return whether it succeeded."""
+    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR")
+    if sys.platform == "win32":
+        command = f'call {editor or "notepad"} "{path}"'
+    else:
+        # Ctrl-C is the editor's to interpret. `system` ignores it in this process, and the trap does in the shell.
+        command = f"trap : INT QUIT; {editor or 'vi'} {shlex.quote(str(path))}"
+    return os.system(command) == 0  # noqa: S605  # the user's own command
+
+
+def _read_draft(path: Path, old: bytes) -> bytes:
+    """Return the edited value, without a final line ending unless the old value had one."""
+    try:
+        new = path.read_bytes()
+    except OSError as error:
+        fail(ExitCode.FAILED, f"cannot read {path}, so nothing was written: {error.strerror}")
+    if old.endswith(b"\n"):
+        return new
+    return new.removesuffix(b"\r\n" if new.endswith(b"\r\n") and not old.endswith(b"\r") else b"\n")

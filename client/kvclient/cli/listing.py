@@ -1,0 +1,66 @@
+"""`kv-client ls`: one level of keys, with "/" separating folders."""
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+import click
+
+from kvclient.blocking.client import Client
+from kvclient.cli import render
+from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview
+from kvclient.model.keys import prefix_range, to_printable
+
+_KEYS_PER_ENTRY: Final = 16  # reading about this many keys of a subfolder costs less than a request that skips them
+_PAGE_KEYS_MAX: Final = 1000
+
+
+@click.command()
+@click.argument("folder", type=BYTES, default="")
+@click.pass_obj
+def ls(settings: Settings, folder: bytes) -> None:
+    """List the keys and subfolders of FOLDER.
+
+    A folder is a prefix that ends with "/", which you may omit. Without FOLDER, lists the top level. Prints one full
+    name per line, with unprintable bytes escaped; those of subfolders end with "/". Reads at a single revision, and
+    skips the contents of large subfolders. Exits with 1 if FOLDER is neither a folder nor a key.
+
+    \b
+    Examples:
+      kv-client ls
+      kv-client ls app/db/ -o json
+      kv-client get --prefix app/ --keys-only    # all levels
+    """
+    client = settings.connect()
+    prefix = folder and folder.removesuffix(b"/") + b"/"
+    names = _list_folder(client, prefix)
+    first = next(names, None)
+    if first is None and folder != prefix and client.range(folder, folder + b"\0", count_only=True):
+        first = folder
+    names = chain([first] if first else [], names)
+    if settings.output == "json":
+        render.print_json(
+            [{**render.text_field("key", name), "folder": name.endswith(b"/") and name != prefix} for name in names]
+        )
+    else:
+        for name in names:
+            click.echo(to_printable(name))
+    if folder and first is None:
+        fail(ExitCode.NEGATIVE_RESULT, f"no key begins with {preview(prefix)}")
+
+
+def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:
+    """Yield the full names of the keys and subfolders in order. A page that ends in a subfolder skips its rest."""
+    end = prefix_range(folder).range_end if folder else None
+    start, revision, limit = folder, 0, _KEYS_PER_ENTRY
+    while True:
+        page = client.range(start, end, revision=revision, limit=limit, keys_only=True)
+        parts = (kv.key.removeprefix(folder).partition(b"/") for kv in page)
+        entries = list(dict.fromkeys(name + slash for name, slash, _ in parts))
+        yield from (folder + entry for entry in entries)
+        if not page.more:
+            return
+        last = entries[-1]
+        start = folder + (prefix_range(last).range_end if last.endswith(b"/") else last + b"\0")
+        revision = revision or page.revision
+        limit = min(_PAGE_KEYS_MAX, _KEYS_PER_ENTRY * len(entries))

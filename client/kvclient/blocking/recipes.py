@@ -308,6 +308,9 @@ class Mirror(MirrorBase[V]):
     can raise a `KvError`. Later reads are local and succeed even during an outage; `staleness` tells how far to trust
     them. Two reads may see different revisions, so use `snapshot` for keys that belong together.
 
+    If the `values` format rejects a value, its key keeps the last good one, and `error` names it. A key that has had no
+    good value is not listed, and reading it raises `UndecodableValue`.
+
     After a compaction or a restore from backup, the mirror lists the keys again. In a forked child it starts with the
     parent's contents and resumes updating at the first read. It runs until it or its client is closed.
     """

@@ -1,64 +1,60 @@
-"""A mirror: a local, read-only copy of the keys under a prefix, kept current by a watch, like a Kubernetes informer.
+"""A mirror: a local, read-only copy of the keys under a prefix, kept current by a watch.
 
 A silent watch can mean that nothing changed, or that its server is cut off. To tell which, the mirror periodically
 reads the store's revision linearizably, and requests progress notifications until the watch has reached that revision.
 """
 
 import asyncio
-import logging
 import math
-from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Awaitable, Callable, Generator, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from copy import copy
-from typing import Any, Final, Generic, Self, TypeAlias
+from functools import partial
+from typing import Any, Final, Generic, Self, cast
 
 from kvclient._connection import calls
-from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.history import Moment, to_revision
 from kvclient.api.lease import clock
-from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
+from kvclient.errors import ClientClosed, KvError
 from kvclient.model.arguments import Duration, to_wait_s
-from kvclient.model.keys import Text, prefix_range, single_key, to_bytes
-from kvclient.model.results import Event, V
-from kvclient.model.values import Codec, check_codec, decode_value
-
-logger = logging.getLogger(__name__)
+from kvclient.model.keys import Text, prefix_range, single_key
+from kvclient.model.results import KeyValue, V
+from kvclient.model.values import Codec, UndecodableValue, decode_value
+from kvclient.recipes._informer import Entries, Informer, to_name
 
 CHECK_INTERVAL_S: Final = 5.0
-_RELIST_DELAY_RANGE_S: Final = (0.1, 1.0)  # random, so that the mirrors of many processes do not all list at once
 _POLL_INTERVAL_S: Final = 0.005
-_RETRY_INTERVAL_S: Final = 0.1
+_PROGRESS_INTERVAL_S: Final = 0.1
 _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
-
-_Stored: TypeAlias = tuple[bytes, int]  # a value and its lease
 
 
 class MirrorSnapshot(Mapping[str, V]):
     """The unchanging contents of a `Mirror` at one `revision`."""
 
-    def __init__(self, values: dict[str, _Stored], revision: int, codec: Codec[V] | None = None) -> None:
-        self._values = values
-        self._codec = check_codec(codec)
+    def __init__(self, entries: Entries[bytes], revision: int, codec: Codec[V]) -> None:
+        self._good, self._errors = entries.good.copy(), entries.errors.copy()
+        self._codec = codec
         self.revision = revision
 
     def __getitem__(self, key: Text) -> V:
-        # Decoding at each read gives every reader its own object, and confines a bad value's error to its key.
-        return decode_value(self._codec, to_bytes(key), *self._values[_decode(key) if isinstance(key, bytes) else key])
+        if (kv := self._good.get(name := to_name(key))) is None:
+            raise copy(self._errors[name]) if name in self._errors else KeyError(key)
+        return decode_value(self._codec, kv.key, kv.value, kv.lease)  # each reader gets an object of its own
 
-    def __contains__(self, key: object) -> bool:
-        return (_decode(key) if isinstance(key, bytes) else key) in self._values
+    def __contains__(self, key: Any) -> bool:
+        return to_name(key) in self._good
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._values)
+        return iter(self._good)
 
     def __len__(self) -> int:
-        return len(self._values)
+        return len(self._good)
 
 
-def _decode(key: bytes) -> str:
-    return key.decode("utf-8", "surrogateescape")
+def _require_decodable(codec: Codec[V], kv: KeyValue) -> KeyValue:
+    decode_value(codec, kv.key, kv.value, kv.lease)
+    return kv
 
 
 class MirrorUpdater(Generic[V]):
@@ -67,157 +63,100 @@ class MirrorUpdater(Generic[V]):
     Attributes:
         snapshot: The contents; None until they are first listed.
         confirmed_at: A time such that `snapshot` has every write that completed earlier.
-        error: The latest failure since `confirmed_at`.
     """
 
     def __init__(
-        self, connections: ConnectionManager, prefix: Text, *, interval_s: float, timeout_s: float, values: Codec[V]
+        self, connections: ConnectionManager, prefix: bytes, *, interval_s: float, timeout_s: float, values: Codec[V]
     ) -> None:
         if not 0 < interval_s < math.inf:
             raise ValueError(f"check_interval must be a positive number of seconds, not {interval_s}")
         self.snapshot: MirrorSnapshot[V] | None = None
-        self._codec = values
         self.confirmed_at = -math.inf
-        self.error: KvError | None = None
+        self.informer = Informer(connections, Entries(prefix, partial(_require_decodable, values)), timeout_s)
+        self._codec = values
         self._connections = connections
-        self._prefix = to_bytes(prefix)
         self._interval_s = interval_s
-        self._timeout_s = timeout_s
-        self._values: dict[str, _Stored] = {}
-        self._revision = 0
-        self._cluster_id = 0
-        self._task: asyncio.Task[None] | None = None
-        self._is_closed = False
+        self._tasks: list[asyncio.Task[None]] = []
 
     @property
     def needs_start(self) -> bool:
         """Whether the mirror is open but not being updated: it is new, or was inherited through a fork."""
-        return not self._is_closed and (self._task is None or not self._connections.is_running(self._task))
+        return not (self.informer.is_closed or (self._tasks and self._connections.is_running(self._tasks[0])))
 
     async def start(self) -> None:
         """List the keys if this is the first call, and keep them current from now on."""
-        if self.snapshot is None and not self._is_closed:
-            await self._list(deadline=clock() + self._timeout_s)
+        if self.snapshot is None and not self.informer.is_closed:
+            await self.informer.load()
+            self._publish()
         self.resume()
 
     def resume(self) -> None:
-        """Start the background task unless it is running."""
+        """Start the background tasks unless they are running."""
         if self.needs_start:
+            self.informer.watch_after(self.informer.watch.revision)  # the old one may belong to a closed event loop
+            steps = partial(self.informer.advance, coalesce=True), self._confirm
             try:
-                self._task = self._connections.spawn(self._run())
+                self._tasks = [self._connections.spawn(self._repeat(step)) for step in steps]
             except ClientClosed:
-                self._is_closed = True
+                self.informer.is_closed = True
 
     async def close(self) -> None:
-        """Stop the background task."""
+        """Stop the background tasks."""
         self._connections.check_loop()
-        self._is_closed = True
-        if self._task is not None and self._connections.is_running(self._task):
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        self.informer.is_closed = True
+        if running := [task for task in self._tasks if self._connections.is_running(task) and task.cancel()]:
+            await self.informer.close()
+            await asyncio.wait(running)
 
     async def wait_for(self, revision: Moment, timeout_s: float | None) -> bool:
         """Return whether the contents reach `revision` in time. Polls, as an `asyncio.Event` breaks after a fork."""
-        revision = await to_revision(self._connections, revision, self._timeout_s)
+        revision = await to_revision(self._connections, revision, self.informer.timeout_s)
         await self.start()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self._revision < revision and not self._is_closed:  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_INTERVAL_S)
-        return self._revision >= revision
-
-    async def _run(self) -> None:
-        must_list = False
-        # A task that ends with an exception stores its traceback, which would keep the connections alive.
-        with suppress(asyncio.CancelledError, ClientClosed):
-            while True:
-                try:
-                    if must_list:
-                        await self._list()
-                    await self._follow()
-                except ClientClosed:
-                    raise
-                except KvError as error:  # such as Compacted, or ClusterChanged after a restore from backup
-                    self._record_error(error)
-                must_list = True
-                await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_RANGE_S))
-
-    async def _list(self, *, deadline: float = math.inf) -> None:
-        started_at, previous = clock(), self.snapshot
-        scan = calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)  # 0 means the newest revision
-        values: dict[str, _Stored] = {}
-        revision = cluster_id = 0
-        while scan.next_page_call is not None:
-            timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
-            # Any cluster may serve the first page (`cluster_id` is 0), but the rest must come from the same cluster.
-            page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
-            revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
-            values.update((self._relative_key(kv.key), (kv.value, kv.lease)) for kv in scan.consume_page(page))
-        if self.snapshot is previous:  # otherwise a concurrent `start` was faster
-            self._cluster_id = cluster_id
-            self._publish(values, revision)
-            self.confirmed_at, self.error = started_at, None
-
-    async def _follow(self) -> None:
-        """Apply the watch's events. Return only when the watch lags behind the store and has stopped advancing."""
-        cursor = WatchCursor(prefix_range(self._prefix), start_revision=self._revision + 1, prev_kv=False)
-        watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
-        cursor.cluster_id = self._cluster_id  # the revision is valid only in the cluster that listed the keys
-        # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
-        call = calls.range_(single_key(prefix_range(self._prefix).key), count_only=True)
-        async with watch:
-            while True:
-                await self._consume(watch, _RETRY_INTERVAL_S if self.error else self._interval_s)
-                started_at = clock()
-                try:
-                    result = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
-                except (Unavailable, DeadlineExceeded) as error:  # the watch reconnects by itself
-                    self._record_error(error)
-                    continue
-                if not await self._catch_up(watch, result.revision):
-                    return
-                self.confirmed_at, self.error = started_at, None
-
-    async def _catch_up(self, watch: AsyncWatch, revision: int) -> bool:
-        """Return True once the copy has reached `revision`, or False if it stops advancing."""
-        advanced_at = clock()
-        while (previous := self._revision) < revision:
-            await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
-            await self._consume(watch, min(self._interval_s, _RETRY_INTERVAL_S))
-            if self._revision > previous:
-                advanced_at = clock()
-            elif clock() - advanced_at > _WATCH_STALL_TIMEOUT_S:
+        deadline = math.inf if timeout_s is None else clock() + timeout_s
+        while self.snapshot is None or self.snapshot.revision < revision:
+            if self.informer.is_closed or clock() >= deadline:
                 return False
+            if self.needs_start:  # the tasks have ended during the wait
+                raise ClientClosed
+            await asyncio.sleep(_POLL_INTERVAL_S)
         return True
 
-    async def _consume(self, watch: AsyncWatch, duration_s: float) -> None:
-        """Apply events and progress notifications for `duration_s`."""
-        until = clock() + duration_s
-        while (wait_s := until - clock()) > 0 and (event := await watch.next(timeout=wait_s)):
-            self._apply([event, *iter(watch.next_nowait, None)])
-        if watch.revision > self._revision:
-            self._publish(self._values, watch.revision)
+    async def _repeat(self, step: Callable[[], Awaitable[object]]) -> None:
+        # A task that ends with an exception stores its traceback, which would keep the connections alive.
+        with suppress(asyncio.CancelledError):
+            while not self.informer.is_closed:
+                try:
+                    await step()
+                    self._publish()
+                except ClientClosed:
+                    return
+                except KvError as error:
+                    await self.informer.back_off(error)
 
-    def _apply(self, events: list[Event]) -> None:
-        values = self._values.copy()  # readers must never see half a transaction
-        for event in events:
-            if event.kv is None:
-                values.pop(self._relative_key(event.key), None)
-            else:
-                values[self._relative_key(event.key)] = event.kv.value, event.kv.lease
-        self._publish(values, events[-1].revision)
+    async def _confirm(self) -> None:
+        """When the next check is due, see the watch reach the store's revision, or else have the keys listed again."""
+        informer, pause_s = self.informer, min(self._interval_s, _PROGRESS_INTERVAL_S)
+        await asyncio.sleep(pause_s if informer.error else self._interval_s)
+        started_at, watch, cluster_id = clock(), informer.watch, informer.cluster_id
+        reached = watch.revision
+        # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
+        call = calls.range_(single_key(prefix_range(informer.entries.prefix).key), count_only=True)
+        revision = (await self._connections.run_unary(call, informer.timeout_s)).revision
+        is_restored = revision < reached or cluster_id != self._connections.context.cluster.id
+        advanced_at = clock()
+        while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:
+            if (reached := watch.revision) >= revision:
+                informer.confirmed_at, informer.error = started_at, None
+                return
+            await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
+            await asyncio.sleep(pause_s)
+            if watch.revision > reached:
+                advanced_at = clock()
+        await watch.close()
 
-    def _publish(self, values: dict[str, _Stored], revision: int) -> None:
-        self._values, self._revision = values, revision
-        self.snapshot = MirrorSnapshot(values, revision, self._codec)
-
-    def _relative_key(self, key: bytes) -> str:
-        return _decode(key.removeprefix(self._prefix))
-
-    def _record_error(self, error: KvError) -> None:
-        if type(error) is not type(self.error):
-            logger.info("mirror is out of date; retrying", extra={"prefix": self._prefix, "reason": str(error)})
-        self.error = copy(error)  # without the traceback
+    def _publish(self) -> None:
+        self.snapshot = MirrorSnapshot(self.informer.entries, self.informer.watch.revision, self._codec)
+        self.confirmed_at = self.informer.confirmed_at
 
 
 class MirrorBase(Mapping[str, V]):
@@ -254,9 +193,11 @@ class MirrorBase(Mapping[str, V]):
         return clock() - confirmed_at
 
     @property
-    def error(self) -> KvError | None:
-        """Why the mirror is failing to update itself, or None. It keeps trying."""
-        return self._updater.error
+    def error(self) -> KvError | UndecodableValue | None:
+        """Why the mirror is failing to update itself, or else a key's value, or None. It keeps trying."""
+        snapshot = self._updater.snapshot
+        bad_values = () if snapshot is None else snapshot._errors.values()  # noqa: SLF001
+        return self._updater.informer.error or cast("UndecodableValue | None", next(iter(bad_values), None))
 
     def __getitem__(self, key: Text) -> V:
         return self.snapshot()[key]

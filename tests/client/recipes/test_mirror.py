@@ -5,14 +5,16 @@ A mirror reads the prefix, follows it with a watch, and checks every `check_inte
 """
 
 import asyncio
+import random
 import time
 
 import pytest
-from kvclient import AsyncClient, Client, Delete, KvError, Put
+from kvclient import AsyncClient, Client, Delete, KvError, Put, UndecodableValue
 from kvclient._connection import calls
 from kvclient.api.watch import _has_reliable_progress
 from kvclient.types import AsyncWatch
 
+from tests.seeds import seeds
 from tests.waiting import WAIT_S, block_until, until
 
 
@@ -73,7 +75,7 @@ async def test_reads_the_prefix_again_after_compaction(endpoint, monkeypatch):
 async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch, change, expected):
     # Make the mirror give up quickly on a watch that is behind and delivers nothing.
     monkeypatch.setattr("kvclient.recipes.mirror._WATCH_STALL_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))  # never returns an event
+    monkeypatch.setattr("kvclient.api.watch._WatchTask._deliver", lambda *_: asyncio.sleep(0))
     async with AsyncClient(endpoint) as client:
         await client.put("k", "1")
         async with client.mirror("", check_interval=0.01) as mirror:
@@ -102,3 +104,39 @@ def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client
         block_until(lambda: mirror["k"] == b"2" and mirror.error is None and mirror.staleness < 1)
         assert opened_during_partition["k"] == b"2"
     assert mirror["k"] == b"2"
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("seed", seeds([0], "generated"))
+async def test_each_key_keeps_its_last_good_value(virtual_cluster, seed):
+    rng, client = random.Random(seed), virtual_cluster.client()
+    good, bad = {}, set()
+    async with client.namespace("config/", values="json").mirror("", check_interval=0.1) as mirror:
+        for number in range(100):
+            key, value = rng.choice("abc"), rng.choice([number, number, None, b"1O", b"", b"\xff"])
+            bad.discard(key)
+            if value is None:
+                good.pop(key, None)
+                result = await client.delete(f"config/{key}")
+            elif isinstance(value, int):
+                good[key] = value
+                result = await client.put(f"config/{key}", str(value))
+            else:
+                bad.add(key)
+                result = await client.put(f"config/{key}", value)
+            assert await mirror.wait_for(result.revision)
+            assert dict(mirror) == good
+            assert mirror.error.key.decode().removeprefix("config/") in bad if bad else mirror.error is None
+            if key in bad - good.keys():
+                with pytest.raises(UndecodableValue, match=f"config/{key}"):
+                    mirror.get(key, 7)
+            else:
+                assert mirror.get(key, 7) == good.get(key, 7)
+
+
+def test_typo_keeps_a_good_value_that_nobody_has_read(client):
+    with client.namespace("", values="json").mirror("config/") as mirror:
+        client.put("config/limit", "10")
+        assert mirror.wait_for(client.put("config/limit", "1O").revision)
+        assert (mirror.get("limit", 7), mirror.error.key) == (10, b"config/limit")

@@ -1,0 +1,147 @@
+"""The loop with which mirrors, groups and elections follow their keys: list, watch, and list again if the watch fails.
+
+It is named after its counterpart in Kubernetes.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterable
+from copy import copy
+from typing import Final, Generic
+
+from kvclient._connection import calls
+from kvclient._connection.context import remaining_s
+from kvclient._connection.manager import ConnectionManager
+from kvclient.api.lease import clock
+from kvclient.api.watch import AsyncWatch, WatchCursor
+from kvclient.errors import ClientClosed, KvError, PermissionDenied, Unauthenticated
+from kvclient.model.keys import Text, prefix_range
+from kvclient.model.results import KeyValue, V
+
+logger = logging.getLogger(__name__)
+
+_RETRY_DELAY_RANGE_S: Final = (0.1, 1.0)  # random, so that many processes do not all list at once
+
+
+def to_name(key: Text) -> str:
+    return key.decode("utf-8", "surrogateescape") if isinstance(key, bytes) else key
+
+
+class Entries(Generic[V]):
+    """The keys by their names under `prefix`. `parse` returns None to skip one, and raises ValueError to report it.
+
+    Attributes:
+        good: The last version of each key that `parse` accepted.
+        errors: Why the present version of a key was not accepted.
+    """
+
+    def __init__(self, prefix: bytes, parse: Callable[[KeyValue], KeyValue[V] | None]) -> None:
+        self.prefix = prefix
+        self._parse = parse
+        self.good: dict[str, KeyValue[V]] = {}
+        self.errors: dict[str, ValueError] = {}
+
+    def by_arrival(self) -> list[KeyValue[V]]:
+        """Return the entries whose present version is good, in the order of their creation."""
+        present = (kv for name, kv in self.good.items() if name not in self.errors)
+        return sorted(present, key=lambda kv: kv.create_revision)
+
+    def replace(self, kvs: Iterable[KeyValue]) -> None:
+        """Apply a listing of all keys."""
+        listed = {to_name(kv.key.removeprefix(self.prefix)): kv for kv in kvs}
+        for name in [*(self.good.keys() | self.errors.keys()) - listed.keys(), *listed]:
+            self.update(name, listed.get(name))
+
+    def update(self, name: str, kv: KeyValue | None) -> None:
+        """Apply a put or, for None, a deletion."""
+        reported = self.errors.pop(name, None)
+        try:
+            if kv is not None and (parsed := self._parse(kv)) is not None:
+                self.good[name] = parsed
+            else:
+                self.good.pop(name, None)
+        except ValueError as error:
+            self.errors[name] = copy(error)  # without the traceback, which would keep the watch alive
+            if str(error) != str(reported):
+                logger.warning("ignoring a bad entry: %s", self.errors[name])
+
+
+class Informer(Generic[V]):
+    """Keeps `entries` current while its owner calls `advance`.
+
+    Attributes:
+        watch: Its `revision` is that of `entries`. Closing it makes `advance` list the keys again.
+        cluster_id: The cluster that listed the keys, in which alone that revision is valid.
+        confirmed_at: A time such that `entries` has every write that completed earlier.
+        error: The latest failure since `confirmed_at`.
+    """
+
+    def __init__(self, connections: ConnectionManager, entries: Entries[V], timeout_s: float | None = None) -> None:
+        self._connections = connections
+        self.entries = entries
+        self.timeout_s = connections.context.timeout_or_default(timeout_s)
+        self.cluster_id = self.listed_revision = 0
+        self.confirmed_at = -math.inf
+        self.error: KvError | None = None
+        self.is_closed = False
+        self.watch_after(0)
+
+    def watch_after(self, revision: int) -> None:
+        """Replace the watch. The new one starts when it is first read."""
+        cursor = WatchCursor(prefix_range(self.entries.prefix), start_revision=revision + 1, prev_kv=False)
+        self.watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self.timeout_s)
+        cursor.cluster_id = self.cluster_id
+
+    async def load(self, revision: int = 0) -> None:
+        """List the keys at `revision`, or for 0 at the latest. The first time, all pages share one timeout."""
+        started_at, previous = clock(), self.watch
+        deadline = math.inf if self.listed_revision else started_at + self.timeout_s
+        scan = calls.Scan(prefix_range(self.entries.prefix), revision=revision, keys_only=False)
+        kvs: list[KeyValue] = []
+        cluster_id = 0  # any cluster may serve the first page, but the rest must come from the same one
+        while scan.next_page_call is not None:
+            timeout_s = min(self.timeout_s, remaining_s(deadline, clock()))
+            page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
+            revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
+            kvs += scan.consume_page(page)
+        if self.watch is previous:  # otherwise a concurrent call was faster
+            self.entries.replace(kvs)
+            self.cluster_id, self.listed_revision = cluster_id, revision
+            self.confirmed_at, self.error = started_at, None
+            self.watch_after(revision)
+
+    async def advance(self, *, coalesce: bool) -> bool:
+        """Apply a listing, the next revision or, with `coalesce`, all that have arrived. Return False once closed.
+
+        Raises:
+            KvError: If the first listing fails, access is denied or the client is closed. The next call tries again.
+        """
+        while not self.is_closed:
+            try:
+                event = await self.watch.next() if self.listed_revision else None
+                if event is None and not self.is_closed:
+                    await self.load()
+                while event is not None:
+                    self.entries.update(to_name(event.key.removeprefix(self.entries.prefix)), event.kv)
+                    event = self.watch.next_nowait() if coalesce or self.watch.revision < event.revision else None
+                break
+            except KvError as error:  # an outage, a compaction or a restore
+                await self.watch.close()
+                if not self.listed_revision or isinstance(error, ClientClosed | PermissionDenied | Unauthenticated):
+                    raise
+                await self.back_off(error)
+        return not self.is_closed
+
+    async def back_off(self, error: KvError) -> None:
+        """Record a failure, and wait before the next attempt."""
+        if type(error) is not type(self.error):
+            logger.info("keys are out of date; retrying", extra={"prefix": self.entries.prefix, "reason": str(error)})
+        self.error = copy(error)  # without the traceback
+        await asyncio.sleep(self._connections.context.rng.uniform(*_RETRY_DELAY_RANGE_S))
+
+    async def close(self) -> None:
+        """Make `advance` return False."""
+        self._connections.check_loop()
+        self.is_closed = True
+        await self.watch.close()

@@ -5,11 +5,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from kvclient import Client
+
 from benchmarks import Json
-from benchmarks.clusters import Cluster, KvStoreCluster
+from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.load import workloads
 from benchmarks.suites.compare import compare_workload
+from kvstore.admin.import_etcd import import_etcd
 
 
 def _measure_footprint(harness: Harness) -> Json:
@@ -69,6 +72,27 @@ def _compare_sizes(factor: float) -> Benchmark:
     return Benchmark(measure, summarize)
 
 
+def _measure_import(harness: Harness) -> Json:
+    """Measure what `kv-admin import-etcd` costs the etcd that it reads, at three sizes."""
+    etcd, backup, sizes = harness.start_cluster(EtcdCluster, nodes=1), harness.scratch / "imported.db", []
+    for factor in (1, 4, 8):
+        harness.write_keys(etcd, factor * harness.settings.bulk_keys)
+        cpu_before_s = etcd.total_cpu_seconds()
+        with Client(etcd.endpoint(1)) as client:
+            keys = import_etcd(client, backup).keys
+        sizes.append({"keys": keys, "etcd_cpu_s": etcd.total_cpu_seconds() - cpu_before_s})
+        backup.unlink()
+    return {"sizes": sizes}
+
+
+def _summarize_import(data: Json) -> Iterator[Row]:
+    for size in data["sizes"]:
+        keys, cpu_s = size["keys"], size["etcd_cpu_s"]
+        yield Row(
+            f"etcd's CPU time for `import-etcd`, {keys:,} keys", f"{cpu_s:.1f} s: {cpu_s / keys * 1e6:.0f} µs a key"
+        )
+
+
 SUITE: Final = Suite(
     "keys",
     "Measure key spaces of up to 5,000,000 keys.",
@@ -80,5 +104,6 @@ SUITE: Final = Suite(
         "keys-100k": _compare_sizes(factor=0.1),
         "keys-1m": _compare_sizes(factor=1),
         "keys-5m": _compare_sizes(factor=5),
+        "import": Benchmark(_measure_import, _summarize_import, requires=("etcd",), takes_baseline=False),
     },
 )

@@ -19,6 +19,8 @@ from typing import Final
 
 from kvclient import Client, Compacted
 from kvclient.errors import Unsupported
+from kvclient.model.keys import NO_END, KeyRange
+from kvclient.model.paging import Pager
 from kvclient.types import KeyValue, RangeResult, Watch
 from kvproto.command_pb2 import AuthCommand
 from kvproto.etcd import rpc_pb2 as rpc
@@ -143,28 +145,31 @@ def _copy_keys(source: Client, copy: sqlite3.Connection, progress: Progress) -> 
                 for _, page in _pages(source, "copying", progress):
                     _apply_events(watch, copy, until=page.revision)
                     copy.executemany(_PUT, map(_row, page))
-                for start, page in _pages(source, "comparing with etcd", progress):
+                for keys, page in _pages(source, "comparing with etcd", progress):
                     _apply_events(watch, copy, until=page.revision)
-                    _compare_page(copy, start, page)
+                    _compare_page(copy, keys, page)
                 return page.revision
         except Compacted:
             continue  # the watch fell behind, and the events that it lacks are gone
     raise AdminError(f"etcd compacted changes before they were copied, {_ATTEMPTS} times; stop its writers and retry")
 
 
-def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[bytes, RangeResult]]:
-    """Read all keys in pages, each at the newest revision. Yield the key that each page starts from, and the page."""
-    start, limit, done = _FIRST_KEY, 1, 0
-    while True:
-        page = source.range(start, None, limit=limit)
-        yield start, page
-        progress(stage, done + len(page.kvs), done + page.count)
-        if not page.more:
-            return
+def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[KeyRange, RangeResult]]:
+    """Read all keys in pages, each at the newest revision. Yield the range that was requested, and the page."""
+    pager = Pager(KeyRange(_FIRST_KEY, NO_END))
+    limit, done, total = 1, 0, 0
+    while (keys := pager.next_range) is not None:
+        end = None if keys.range_end == NO_END else keys.range_end
+        page = source.range(keys.key, end, limit=limit)
+        yield keys, page
+        pager.advance(page)
+        if end is None:
+            total = done + page.count
         done += len(page.kvs)
-        start = page.kvs[-1].key + b"\0"
-        largest_bytes = max(len(pair.key) + len(pair.value) for pair in page)
-        limit = min(2 * limit, _PAGE_KEYS_MAX, 1 + _PAGE_BYTES // largest_bytes)
+        progress(stage, done, max(done, total))
+        if page.more:
+            largest_bytes = max(len(pair.key) + len(pair.value) for pair in page)
+            limit = min(2 * limit, _PAGE_KEYS_MAX, 1 + _PAGE_BYTES // largest_bytes)
 
 
 def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None:
@@ -180,12 +185,13 @@ def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None
             copy.execute(_PUT, _row(event.kv))
 
 
-def _compare_page(copy: sqlite3.Connection, start: bytes, page: RangeResult) -> None:
-    limit = len(page.kvs) if page.more else len(page.kvs) + 1  # the copy must not continue after the last page
-    rows = copy.execute("SELECT * FROM pairs WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)).fetchall()
+def _compare_page(copy: sqlite3.Connection, keys: KeyRange, page: RangeResult) -> None:
+    limit = len(page.kvs) if page.more else len(page.kvs) + 1  # the copy must have no further key in the range
+    rows = copy.execute("SELECT * FROM pairs WHERE key >= ? ORDER BY key LIMIT ?", (keys.key, limit)).fetchall()
+    rows = [row for row in rows if keys.range_end == NO_END or row[0] < keys.range_end]
     if rows != [_row(pair) for pair in page]:
         raise AdminError(
-            f"the copy differs from etcd at revision {page.revision}, in the keys from {start!r}; "
+            f"the copy differs from etcd at revision {page.revision}, in the keys from {keys.key!r}; "
             "compare the members with `etcdctl endpoint hashkv --cluster`, then retry"
         )
 

@@ -7,7 +7,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from kvclient import Client, Compacted, KvError, PermissionDenied
+from kvclient import Client, Compacted, KvError, PermissionDenied, Put
 from kvclient.errors import AuthenticationFailed, Unauthenticated
 
 from kvstore.admin.errors import AdminError
@@ -171,3 +171,20 @@ def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_pa
             with pytest.raises(PermissionDenied):
                 app.put("app/key", "other")
         kv_admin("check", node.directory)
+
+
+def test_etcd_does_not_count_all_remaining_keys_for_each_page(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.admin.import_etcd._PAGE_KEYS_MAX", 5)
+    with etcd() as server, Client(server.endpoint, timeout=WAIT_S) as client:
+        for folder in range(20):
+            client.txn().then(*(Put(f"{folder}/{number}", "") for number in range(100))).commit()
+        read, counts = client.range, []
+
+        def read_and_record(*arguments, **options):
+            page = read(*arguments, **options)
+            counts.append(page.count)
+            return page
+
+        monkeypatch.setattr(client, "range", read_and_record)
+        assert import_etcd(client, tmp_path / "etcd.db").keys == 2000
+    assert sum(counts) < 80 * 2000  # two passes that ask for all the rest count a key 400 times

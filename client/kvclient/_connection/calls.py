@@ -14,6 +14,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient.model.arguments import Duration, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, single_key, to_bytes
+from kvclient.model.paging import Pager
 from kvclient.model.results import (
     DeleteResult,
     EndpointStatus,
@@ -382,21 +383,24 @@ class Scan:
     """
 
     def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
-        self._key_range = key_range
+        self._pager = Pager(key_range)
         self._revision = revision
         self._keys_only = keys_only
         self._limit = FIRST_PAGE_KEYS
-        self.next_page_call: Call[RangeResult] | None = self._next_call()
+        self.next_page_call = self._next_call()
 
     def consume_page(self, page: RangeResult) -> tuple[KeyValue, ...]:
         """Move past `page` and return its keys."""
         if page.more:
             size_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
             self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, size_bytes)))
-            self._key_range = KeyRange(page.kvs[-1].key + b"\0", self._key_range.range_end)
-            self._revision = self._revision or page.revision
-        self.next_page_call = self._next_call() if page.more else None
+        self._revision = self._revision or page.revision
+        self._pager.advance(page)
+        self.next_page_call = self._next_call()
         return page.kvs
 
-    def _next_call(self) -> Call[RangeResult]:
-        return range_(self._key_range, limit=self._limit, revision=self._revision, keys_only=self._keys_only)
+    def _next_call(self) -> Call[RangeResult] | None:
+        keys = self._pager.next_range
+        if keys is None:
+            return None
+        return range_(keys, limit=self._limit, revision=self._revision, keys_only=self._keys_only)

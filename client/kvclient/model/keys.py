@@ -6,7 +6,7 @@ __all__ = ["Text"]
 
 Text = str | bytes
 
-_NO_END = b"\0"
+NO_END = b"\0"
 
 
 class KeyRange(NamedTuple):
@@ -56,7 +56,7 @@ def prefix_range(prefix: Text) -> KeyRange:
     """Return the range of keys that start with `prefix`. An empty prefix selects all keys."""
     first = to_bytes(prefix)
     stem = first.rstrip(b"\xff")  # the range end increments the last byte that is below 0xff
-    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else _NO_END
+    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
     return KeyRange(first or b"\0", end)
 
 

@@ -111,8 +111,8 @@ def restore(
 
     Args:
         data_dir: A missing or empty directory, or the root of an empty volume.
-        bump_revision: Amount to add to the revision. If None, the new cluster uses the Unix time of its first start, in
-            microseconds, as its revision. With a correct clock, that exceeds the old cluster's revisions.
+        bump_revision: Amount to add to the revision. If None, the new cluster derives its revision from the time of its
+            first start. With a correct clock, that exceeds the old cluster's revisions.
             Unless it is 0, all history is marked compacted.
         progress: Called with the size in bytes of each copied chunk.
         replay: Applies later slots to the verified backup, and commits them.
@@ -188,7 +188,7 @@ def _check_cluster_version(store: Store) -> None:
 def _bump_revision(store: Store, bump_revision: int | None) -> str:
     """Bump the revision if the operator gave an amount. Return the option as text."""
     if bump_revision is None:
-        return "with the default revision bump"
+        return "with a revision from the clock"
     if bump_revision > (bump_max := _REVISION_MAX - store.revision):
         raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
     if bump_revision:

@@ -467,7 +467,7 @@ def import_etcd_command(
     type=click.IntRange(min=0),
     metavar="N",
     help="Start the new cluster at the backup's revision plus N. With 0, the key history is kept.  "
-    "[default: use the Unix time of the cluster's first start, in microseconds, as the revision]",
+    "[default: derive the revision from the time of the cluster's first start]",
 )
 @click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")
 def restore_command(
@@ -484,7 +484,7 @@ def restore_command(
 
     Run this once per node with the same SOURCE and options, then start them with --peers. They form a new cluster.
 
-    By default the revision jumps to the time of the first start, in microseconds since 1970, and history is marked
+    By default the revision jumps to a number that grows with the time of the first start, and history is marked
     compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
     if the same backup is restored again.
     """

@@ -6,13 +6,15 @@ To check this, they compare a description of the backup (`origin`) at cluster bo
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
 and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
-the first revision is the time of cluster bootstrap in microseconds since 1970: no cluster makes a million revisions per
-second, so all earlier clusters have lower revisions. Nodes are restored separately and only agree on that time when
-they first connect, so the default bump happens at the first start, in `bump_revision_after_restore`.
+the first revision is the time of cluster bootstrap, counted from 2026 at 100,000 revisions per second. No cluster keeps
+up that rate, so all earlier clusters have lower revisions. Until 2057 the result has at most 14 digits, all that
+lua-cjson prints. Nodes are restored separately and only agree on that time when they first connect, so the default
+bump happens at the first start, in `bump_revision_after_restore`.
 """
 
 import sqlite3
 
+from kvstore.before_1_0.revisions import is_in_microseconds, restored_in_microseconds
 from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
 from kvstore.state.database.schema import BUMP_PENDING_ROW, clear_installed_snapshot_mark, read_progress, write_progress
 from kvstore.state.database.tables import META, RESPONSES, read_meta_value
@@ -23,8 +25,11 @@ from kvstore.state.store import Store
 from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 
 _RESTORED_FROM = "restored_from"
+_EPOCH_ROW = "revision_epoch_ms"
+_EPOCH_MS = 1_767_225_600_000  # 2026-01-01 00:00 UTC
+_REVISIONS_PER_MS = 100
 _FALLBACK_BUMP = 1_000_000_000
-"""Added if the time in microseconds does not exceed the backup's revision. The value is from etcd's documentation."""
+"""The least that is added to a revision which is ahead of the clock. The value is from etcd's documentation."""
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
 
 
@@ -50,7 +55,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     write_progress(connection, progress._replace(applied_end=applied_end))
     restart_leases(connection, clock_ms=progress.clock_ms)  # their holders may have renewed them after the backup
     if bump_revision_at_start:
-        META.write(connection, [(BUMP_PENDING_ROW, str(applied_end))])
+        META.write(connection, [(BUMP_PENDING_ROW, str(applied_end)), (_EPOCH_ROW, str(_EPOCH_MS))])
     clear_installed_snapshot_mark(connection)  # forget whether the old node got its state from a peer's snapshot
     META.write(connection, [(_RESTORED_FROM, origin)])
     connection.execute("COMMIT")
@@ -69,8 +74,14 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
     # Bump only if a restore requested it and no slot has been applied since.
     if read_meta_value(connection, BUMP_PENDING_ROW) != str(store.applied_end):
         return
-    bootstrap_time_us = bootstrap_time_ms * 1000
-    store.bump_revision_to(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
+    epoch_ms = read_meta_value(connection, _EPOCH_ROW)
+    # Without the row, an earlier build restored this directory, and may have started the other nodes by its own rule.
+    if not epoch_ms or is_in_microseconds(store.revision, bootstrap_time_ms):
+        revision = restored_in_microseconds(store.revision, bootstrap_time_ms)
+    else:
+        by_clock = (bootstrap_time_ms - int(epoch_ms)) * _REVISIONS_PER_MS
+        revision = by_clock if by_clock > store.revision else store.revision + max(by_clock, _FALLBACK_BUMP)
+    store.bump_revision_to(revision)
 
 
 def describe_restored_backup(connection: sqlite3.Connection) -> str:

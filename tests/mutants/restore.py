@@ -2,7 +2,7 @@
 
 Each `Edit(function, old, new)` patches source text. The mutant's `test` must then fail.
 
-By default a restore *bumps* (raises) the revision to the Unix time of the new cluster's first start, in microseconds,
+By default a restore *bumps* (raises) the revision to a number that grows with the time of the first start,
 so that no revision seen by a client is reused.
 """
 
@@ -35,8 +35,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "bumps the revision by the same amount in every restore",
-        # `bootstrap_time_us` is the time at which the restored cluster was created, in microseconds.
-        Edit(bump_revision_after_restore, "bootstrap_time_us > store.revision", "False"),
+        Edit(bump_revision_after_restore, "(bootstrap_time_ms - int(epoch_ms)) * _REVISIONS_PER_MS", "0"),
         test="tests/state/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
     ),
     Mutant(

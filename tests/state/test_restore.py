@@ -1,10 +1,7 @@
-"""The revision bump of a restored state.
-
-A restored cluster's first revision is the Unix time of its bootstrap in microseconds. If that does not exceed the
-backup's revision, the cluster starts at the backup's revision plus 10**9.
-"""
+"""The revision bump of a restored state."""
 
 import sqlite3
+from random import Random
 
 import pytest
 from kvproto.command_pb2 import OpenRetrySession, PutBatch
@@ -18,11 +15,13 @@ from tests.state.helpers import collect_garbage, compact, delete, get, new_store
 NOW_MS = 1_800_000_000_000
 
 
-def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]:
+def restore(bootstrap_time_ms: int = NOW_MS, *, revision: int = 0) -> tuple[sqlite3.Connection, Store]:
     """Return a small backup as it is after the restored cluster's first start, which bumps the revision."""
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
     run_in_one_slot(store, OpenRetrySession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
+    if revision:
+        store.bump_revision_to(revision)
     prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
     store = Store(connection)
     bump_revision_after_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)
@@ -37,8 +36,30 @@ def test_restore_keeps_keys_and_drops_history_and_tokens():
         store.range(get(b"a", revision=store.revision - 1))
 
 
-def test_later_restore_of_the_same_backup_starts_higher():
-    assert restore(NOW_MS + 1000)[1].revision == restore()[1].revision + 1_000_000
+@pytest.mark.parametrize("revision", [0, *(3 * 10**digits for digits in range(9, 18)), NOW_MS * 999])
+def test_later_restore_of_the_same_backup_starts_higher(revision):
+    first, second = (restore(time_ms, revision=revision)[1].revision for time_ms in (NOW_MS, NOW_MS + 1000))
+    assert revision < first <= second - 100_000  # more than the first cluster can have written in that second
+
+
+@pytest.mark.parametrize("first_revision", [10, NOW_MS * 999])
+def test_restores_of_any_earlier_backup_keep_rising_and_survive_lua_for_decades(first_revision):
+    backups, rng = [first_revision], Random(1)
+    for year in range(31):
+        revision = restore(NOW_MS + year * 365 * 86_400_000, revision=rng.choice(backups))[1].revision
+        assert revision > max(backups)
+        backups.append(revision + rng.randrange(10**9))
+        assert float(f"{backups[-1]:.14g}") == backups[-1] or first_revision > 10**14
+
+
+def test_directory_that_an_earlier_build_restored_starts_where_its_peers_did():
+    connection = new_store()._connection
+    prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
+    connection.execute("DELETE FROM meta WHERE name = 'revision_epoch_ms'")
+    connection.commit()
+    store = Store(connection)
+    bump_revision_after_restore(connection, store, bootstrap_time_ms=NOW_MS)
+    assert store.revision == NOW_MS * 1000
 
 
 def test_revision_is_bumped_even_if_the_clock_is_behind():

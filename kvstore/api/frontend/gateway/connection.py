@@ -102,6 +102,7 @@ _WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
 _CHECK_BYTES_MAX: Final = 200
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
+_EMPTY: Final = HttpResponse(200, _TEXT, b"")
 _NOT_FOUND: Final = HttpResponse(404, _TEXT, b"Not Found\n")
 _POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
 _HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too Large\n")
@@ -333,6 +334,8 @@ class HttpConnection(asyncio.Protocol):
             if request.method in (b"GET", b"HEAD"):
                 response = self._console_files.get(target) or await self._handle_get(target, query)
                 self._send_response(response or (_NOT_FOUND if method is None else _POST_ONLY))
+            elif request.method == b"OPTIONS":  # HAProxy's default check. etcd answers it with 200 on every path.
+                self._send_response(await self._handle_get(target, query) or _EMPTY)
             elif method is None:
                 self._send_response(_NOT_FOUND)
             elif request.method != b"POST":

@@ -87,3 +87,15 @@ async def test_exception_in_probe_returns_500(monkeypatch):
     async with serve() as server:
         monkeypatch.setattr(server.replica, "status", lambda: 1 / 0)
         assert (await http_request(server, "GET", "/health"))[0] == 500
+
+
+@pytest.mark.parametrize("path", [b"/health", b"/livez", b"/readyz", b"/version", b"/", b"*", b"/v3/kv/put"])
+async def test_default_check_of_haproxy_passes(path):
+    async with serve() as server:
+        assert (await exchange(server, b"OPTIONS %b HTTP/1.0\r\n\r\n" % path)).startswith(b"HTTP/1.1 200")
+
+
+async def test_options_does_not_hide_a_failed_check():
+    async with serve() as server:
+        raise_alarm(server, "NOSPACE", 1)
+        assert (await http_request(server, "OPTIONS", "/health"))[0] == 503

@@ -56,6 +56,9 @@ _STATE_SWAP_LOCK = threading.Lock()
 DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """A directory without any of these holds no store."""
 
+INNER_DIRECTORY = "kvstore-member"
+"""Where `kvstore-etcd` keeps the files if it is given a directory of mode 1777."""
+
 
 @contextmanager
 def translate_os_errors(path: Path) -> Iterator[None]:
@@ -72,6 +75,7 @@ class DataDirectory:
 
     Raises:
         DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
+            Also if it has no store itself, but `kvstore-etcd` or etcd has kept one inside it.
         OlderFormat: If an earlier build wrote it.
     """
 
@@ -86,6 +90,7 @@ class DataDirectory:
         self._lock_file = path / "lock"
         self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
         self._lock_fd: int | None = None
+        _refuse_data_in_subdirectory(path)
         with translate_os_errors(path):
             created: list[Path] = []
             resolve_directory(path, created=created)
@@ -148,6 +153,25 @@ class DataDirectory:
         """Return the total size of the acceptor log's files."""
         files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)
         return sum(file.stat().st_size for file in files if file.exists())
+
+
+def holds_store(directory: Path) -> bool:
+    """Return whether any of `DATA_FILES` is in `directory`, which need not exist."""
+    return any(os.path.lexists(directory / name) for name in DATA_FILES)
+
+
+def _refuse_data_in_subdirectory(path: Path) -> None:
+    """Raise `DirectoryUnusable` if a node would found an empty cluster beside the data that was meant (One cluster)."""
+    if holds_store(path):
+        return
+    if os.path.lexists(inner := path / INNER_DIRECTORY):
+        raise DirectoryUnusable(path, reason=f"kvstore-etcd keeps its data in {inner}; give that as the data directory")
+    if os.path.isdir(path / "member"):
+        reason = (
+            "it holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
+            "`kv-admin import-etcd`, and restore that into an empty directory"
+        )
+        raise DirectoryUnusable(path, reason=reason)
 
 
 def refuse_older_format(directory: Path) -> None:

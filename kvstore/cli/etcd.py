@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
-from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
+from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, holds_store
 from kvstore.acceptor_log.opening import is_log_unused, read_node_id, try_read_meta
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
@@ -54,7 +54,6 @@ logger = logging.getLogger(__name__)
 
 _CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
-_INNER_DIRECTORY: Final = "kvstore-member"
 _SHARED_MODE: Final = stat.S_ISVTX | stat.S_IWOTH
 _MAXIMUMS: Final = {"max_request_bytes": REQUEST_BYTES_LIMIT, "max_txn_ops": TXN_TOTAL_OPERATIONS_MAX}
 _LOG_LEVELS: Final = {
@@ -174,21 +173,18 @@ def build_config(
 
 
 def _choose_directory(given: Path) -> Path:
-    """Return where the node keeps its files, or raise `ConfigError` if `given` holds etcd's.
+    """Return where the node keeps its files.
 
     Any user could plant files in a sticky directory, such as the top of a tmpfs, so they go into a private one inside.
     """
-    inner = given / _INNER_DIRECTORY
+    inner = given / INNER_DIRECTORY
     is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
-    has_data = any(os.path.lexists(given / name) for name in DATA_FILES)
+    has_data = holds_store(given)
     if os.path.lexists(inner) and (is_shared or not has_data):
         return inner
-    if os.path.isdir(given / "member") and not has_data:
-        raise ConfigError(
-            f"{given} holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
-            "`kv-admin import-etcd`, and restore that into an empty directory"
-        )
-    return inner if is_shared and not has_data else given  # data in a shared one is refused, not passed over
+    if has_data or os.path.isdir(given / "member"):
+        return given  # etcd's data, and ours in a shared directory, is refused later, not passed over
+    return inner if is_shared else given
 
 
 def _stored_peer_address(directory: Path) -> Address | None:
@@ -256,7 +252,7 @@ _list_option = partial(click.option, cls=ListOption)
 @click.option(
     "--data-dir",
     metavar="DIR",
-    help=f"Data directory. If its mode is 1777, the files go into {_INNER_DIRECTORY} inside it.  [default: NAME.etcd]",
+    help=f"Data directory. If its mode is 1777, the files go into {INNER_DIRECTORY} inside it.  [default: NAME.etcd]",
 )
 @_list_option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
 @_list_option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")

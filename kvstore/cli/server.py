@@ -150,10 +150,10 @@ def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
     if not arguments:
         return
     problem = f"got unexpected extra arguments ({shlex.join(arguments)})"
-    if peers is None or not all(":" in argument for argument in arguments):
+    entries = dict.fromkeys(entry for part in (peers or "", *arguments) for entry in part.split(",") if entry)
+    if peers is None or len(entries) < 2 or not all(":" in argument for argument in arguments):
         raise ConfigError(f"{problem}; every setting is a flag, and lists are separated by commas, without spaces")
-    joined = ",".join(part.strip(",") for part in (peers, *arguments))
-    raise ConfigError(problem, Remedy("If they belong to --peers", {"peers": joined}))
+    raise ConfigError(problem, Remedy("If they belong to --peers", {"peers": ",".join(entries)}))
 
 
 def _build_config(settings: dict[str, Any]) -> ServerConfig:

@@ -41,7 +41,7 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
             raise ConfigError(f"{flag}: nodes {by_address[peer]} and {node_id} have the same address, {peer}")
         by_address[peer] = node_id
     if not peers:
-        raise ConfigError(f"{flag} lists no nodes; expected a value such as 1={DEFAULT_PEER}")
+        raise ConfigError(f"{flag} lists no nodes; expected ID=HOST:PORT entries, separated by commas")
     return dict(sorted(peers.items()))
 
 
@@ -67,7 +67,8 @@ def resolve_peers(text: str, *, node_id: NodeId | None, own: Address | None) -> 
         else:
             listed = parse_peers(",".join(f"{number}={entry}" for number, entry in enumerate(entries, 1)))
     except ConfigError as error:
-        raise ConfigError(str(error), *_correct_spelling(text, node_id, own)) from None
+        remedies = _correct_spelling(text, node_id, own)
+        raise ConfigError(str(error) if remedies else f"{error}; {_LIST_ADVICE}", *remedies) from None
     if node_id is None:
         raise ConfigError(f"--peers lists nodes {', '.join(map(str, listed))}; select this node with --id")
     if not 0 < node_id <= NODE_ID_MAX:
@@ -241,6 +242,8 @@ def _correct_spelling(text: str, node_id: NodeId | None, own: Address | None) ->
         peers = resolve_peers(corrected, node_id=node_id, own=own)
     except ConfigError as error:
         return tuple(remedy._replace(flags={**flags, **remedy.flags}) for remedy in error.remedies)
+    if len(peers) == 1:
+        return ()
     return (Remedy("If this is what you meant", {**flags, "peers": format_peers(peers)}),)
 
 

@@ -5,6 +5,8 @@ Members are numbered from 1 in the order of their names, which gives their node 
 """
 
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ from kvstore.acceptor_log.directory import DataDirectory
 from kvstore.cli.etcd import command, main
 from kvstore.net.tls.authority import Authority
 from kvstore.server.config import Address
+from tests.waiting import WAIT_S
 
 
 def test_defaults(config_or_exit_status):
@@ -96,6 +99,21 @@ def test_data_is_found_after_a_change_of_mode(config_or_exit_status, capfd, tmp_
         assert "chmod go-w" in capfd.readouterr().err
         given.chmod(mode & ~0o022)
     assert config_or_exit_status(main, "--data-dir=data").data_dir == directory.path
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+@pytest.mark.parametrize("mode", [0o1777, 0o1755], ids=oct)
+@pytest.mark.parametrize(("inner", "advice"), [("kvstore-member", "data/kvstore-member"), ("member", "import-etcd")])
+def test_kv_server_founds_no_cluster_beside_the_data(tmp_path, mode, inner, advice):
+    given = tmp_path / "data"
+    DataDirectory(given / inner).state.touch()
+    given.chmod(mode)
+    command = [sys.executable, "-m", "kvstore.cli.server", f"--data-dir={given}"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert result.returncode != 0
+    assert advice in result.stderr
+    assert [path.name for path in given.iterdir()] == [inner]
 
 
 def test_version_output_matches_etcd(config_or_exit_status, capsys):

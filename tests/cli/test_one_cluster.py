@@ -22,7 +22,17 @@ from tests.seeds import fresh
 
 _REMEDIES_IN_A_ROW = 3
 _ENTRY_FORMS = {
-    server: ("{id}={address}", "{address}", "{address}", "http://{address}", "{host}", "node{id}={address}"),
+    server: (
+        "{id}={address}",
+        "{address}",
+        "{address}",
+        "http://{address}",
+        "{host}",
+        "node{id}={address}",
+        "node{id}=http://{address}",
+        "{id}@{address}",
+        "{id}={host}",
+    ),
     etcd: ("n{id}=http://{address}", "n{id}=http://{address}", "http://{address}"),
 }
 
@@ -124,7 +134,9 @@ def follow(config_or_exit_status, capsys, monkeypatch) -> Callable[..., Iterator
             yield started.pop()
         elif depth < _REMEDIES_IN_A_ROW:
             for command in advised_commands(arguments, error, own):
-                yield from run(module, command, own, depth + 1)
+                for config in run(module, command, own, depth + 1):
+                    assert len(config.peers) > 1, f"a remedy for {arguments} starts a cluster of one: {error}"
+                    yield config
 
     return run
 
@@ -207,6 +219,13 @@ def test_name_of_all_nodes_is_refused_with_their_list(follow, monkeypatch, *, mo
         arguments = command.format(id=own.id, listener=f"{host.format(ip=own.ip)}:{own.port}").split()
         (configs[own],) = follow(module, arguments, own)
     assert bootstrap(configs, machines) == [set(machines)]
+
+
+@pytest.mark.parametrize("peers", ["node2=http://OWN", "2=http://OWN", "2:OWN", "2=OWN 2=OWN", "2=OWN;", "0=OWN"])
+def test_misspelled_list_of_one_node_gets_no_remedy(follow, peers: str) -> None:
+    own = Machine(0 if peers.startswith("0") else 2, "127.0.0.2", 2380)
+    arguments = ["--insecure", f"--id={own.id}", "--peers", *peers.replace("OWN", own.address).split()]
+    assert not list(follow(server, arguments, own))
 
 
 def test_etcd_member_with_only_a_peer_listener_runs_alone_as_in_etcd(follow) -> None:

@@ -6,7 +6,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from typing import Final
 
-from benchmarks import Json
+import uvloop
+
+from benchmarks import Json, message_cost
 from benchmarks.clusters import Cluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.settings import Settings
@@ -99,6 +101,20 @@ def _summarize_idle(data: Json) -> Iterator[Row]:
     yield Row("Idle CPU usage of the busiest node", f"{percent:.1f}% of a core")
 
 
+def _measure_messages(harness: Harness) -> Json:
+    return harness.run_alternating(
+        {
+            "own": lambda: uvloop.run(message_cost.measure(message_cost.own_link(), harness.settings)),
+            "grpcio": lambda: uvloop.run(message_cost.measure(message_cost.grpcio_link(), harness.settings)),
+        }
+    )
+
+
+def _summarize_messages(data: Json) -> Iterator[Row]:
+    own, grpcio = ([result["cpu_us"] for result in data[name]] for name in ("own", "grpcio"))
+    yield compare_samples("CPU time of a Paxos message, our HTTP/2 vs grpcio", own, grpcio, " µs")
+
+
 SUITE: Final = Suite(
     "scaling",
     "Measure CPU cost and scaling with nodes and load.",
@@ -107,5 +123,6 @@ SUITE: Final = Suite(
         "overload": Benchmark(_measure_overload, _summarize_overload),
         "commits": Benchmark(_measure_commits, _summarize_commits),
         "idle": Benchmark(_measure_idle, _summarize_idle),
+        "messages": Benchmark(_measure_messages, _summarize_messages, takes_baseline=False),
     },
 )

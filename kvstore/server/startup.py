@@ -19,7 +19,7 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from kvproto import paxos_pb2 as pb
-from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
+from kvproto.etcd.rpc_pb2 import MemberListResponse
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.types import ClusterInfo
@@ -44,7 +44,7 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.fields import configuration_from_wire
 from kvstore.peers.transport.snapshots import ChunkHandler
 from kvstore.peers.transport.transport import PeerTransport
-from kvstore.peers.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
+from kvstore.peers.transport.wire import IDLE_TIMEOUT_S
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
 from kvstore.server.addresses import are_loopback, find_shared_addresses, resolve_promptly
@@ -61,7 +61,6 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 # A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0  # by default, a resolver sends a query twice and waits 5 s for each
@@ -328,7 +327,7 @@ class Startup:
         timeout_s: float = IDLE_TIMEOUT_S
         if request.HasField("join"):
             timeout_s += _ELECTION_TIMEOUTS_PER_JOIN_CALL * self._config.election_timeout_ms / 1000
-        return await self._connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=timeout_s)
+        return await self._connector.call_join(address, request, timeout_s=timeout_s)
 
     def _own_address(self) -> str:
         """Return the peer address to register.
@@ -457,7 +456,7 @@ async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> dict[
     """Return the cluster id and membership from each peer that answers. An empty `JoinRequest` adds no member."""
 
     async def describe(peer: str) -> pb.JoinReply | None:
-        reply = await connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply)
+        reply = await connector.call_join(peer, pb.JoinRequest())
         return reply if reply is not None and reply.HasField("configuration") else None
 
     return await _ask_all(peers, describe)
@@ -465,11 +464,7 @@ async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> dict[
 
 async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> list[MemberListResponse]:
     """Return the member lists of those client endpoints that answer."""
-
-    async def list_members(endpoint: str) -> MemberListResponse | None:
-        return await connector.call_unary(endpoint, _MEMBER_LIST_METHOD, MemberListRequest(), MemberListResponse)
-
-    return list((await _ask_all(map(str, endpoints), list_members)).values())
+    return list((await _ask_all(map(str, endpoints), connector.call_member_list)).values())
 
 
 async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:

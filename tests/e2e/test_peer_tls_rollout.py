@@ -13,7 +13,6 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net.tls.authority import Authority
 from kvstore.peers.transport.connector import Connector
-from kvstore.peers.transport.wire import JOIN_METHOD
 from tests.e2e.nodes import Node, peer_list
 from tests.waiting import WAIT_S, block_until
 
@@ -23,7 +22,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 def ask_in_plaintext(node: Node) -> str:
     """Ask a peer port for the member list without a certificate, and return the refusal, or `answered`."""
     connector = Connector(tls=None)
-    call = connector.call_unary(node.peer_address, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply, timeout_s=WAIT_S)
+    call = connector.call_join(node.peer_address, pb.JoinRequest(), timeout_s=WAIT_S)
     return "answered" if asyncio.run(call) is not None else connector.access_errors.get(node.peer_address, "")
 
 

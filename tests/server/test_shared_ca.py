@@ -15,7 +15,6 @@ from kvstore.peers.transport.codec import join_to_wire
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.fields import configuration_from_wire
 from kvstore.peers.transport.snapshots import SnapshotTransferError
-from kvstore.peers.transport.wire import JOIN_METHOD
 from kvstore.replica.membership.changes import Join, next_configuration
 from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
 from tests.peers.transport.peers import make_handshake, running_link
@@ -84,7 +83,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
 
     async def call_join(**fields):
         request = pb.JoinRequest(**fields)
-        return await connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=WAIT_S)
+        return await connector.call_join(address, request, timeout_s=WAIT_S)
 
     before = await call_join()  # an empty request lists the members
     storage_id = b"x" * STORAGE_ID_BYTES  # identifies a node's log on disk

@@ -40,13 +40,19 @@ class _Channel(asyncio.Protocol):
         self._status: tuple[grpc.StatusCode, str] | None = None
         self._changed = asyncio.Event()
 
-    def unary_unary(self, method: str, *_codecs: None) -> Callable[[bytes], Any]:
-        return lambda request: self._start(method, request).read()
+    def unary_unary(self, *arguments: Any, **options: Any) -> Callable[[Any], Any]:
+        return lambda request: self.unary_stream(*arguments, **options)(request).read()
 
-    def unary_stream(self, method: str, serialize: Callable[[Any], bytes], _parse: None) -> Callable[[Any], Any]:
-        return lambda request: self._start(method, serialize(request))
+    def unary_stream(
+        self, method: str, request_serializer: Callable, response_deserializer: Callable, **_options: Any
+    ) -> Callable[[Any], Any]:
+        return lambda request: self._start(method, request_serializer(request), response_deserializer)
 
-    def _start(self, method: str, request: bytes) -> "_Channel":
+    def stream_stream(self, *_arguments: Any, **_options: Any) -> None:
+        """The stub asks for `Link` too, which a node never calls through it."""
+
+    def _start(self, method: str, request: bytes, parse: Callable[[bytes], Any]) -> "_Channel":
+        self._parse = parse
         headers = {":method": "POST", ":scheme": "http", ":path": method, ":authority": self._address}
         self._h2.send_headers(1, [*headers.items(), ("content-type", "application/grpc"), ("te", "trailers")])
         self._h2.send_data(1, len(request).to_bytes(_HEADER_BYTES) + request, end_stream=True)
@@ -68,7 +74,7 @@ class _Channel(asyncio.Protocol):
             await self._changed.wait()
         message = bytes(self._input[_HEADER_BYTES:end])
         del self._input[:end]
-        return message
+        return self._parse(message)
 
     def cancel(self) -> None:
         self._transport.close()

@@ -1,6 +1,7 @@
 """Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
 
-The RPCs `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot` are made with grpcio.
+The RPCs `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot` are made with grpcio,
+through the stub that grpcio-tools generates.
 grpcio's TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
 relayed over a connection that has already been verified.
 """
@@ -14,24 +15,27 @@ import socket
 import struct
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar, cast
 
 import grpc.aio
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 from kvproto import paxos_pb2 as pb
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.paxos_pb2_grpc import PeerStub
 
 from kvstore.net.http2.client import goaway_text
 from kvstore.net.listener import wait_readable
 from kvstore.net.resolver import Resolver
 from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
-from kvstore.peers.transport.wire import GRPC_OPTIONS, HELLO_METHOD, IDLE_TIMEOUT_S
+from kvstore.peers.transport.wire import GRPC_OPTIONS, IDLE_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 
+_MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"  # our copy of etcd's API declares only messages
 _DIAL_TIMEOUT_S: Final = 3.0
 """For TCP's handshake. Short, because the kernel answers even for a busy node, and waits ever longer to resend."""
 
@@ -132,24 +136,34 @@ class Connector:
         self, address: str, request: pb.HelloRequest, *, timeout_s: float = IDLE_TIMEOUT_S
     ) -> pb.HelloReply | None:
         """Call `Hello`. Return None if connecting and getting a valid reply take longer than `timeout_s`."""
-        return await self.call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=timeout_s)
+        return await self._call(address, lambda channel: PeerStub(channel).Hello(request), timeout_s)
 
-    async def call_unary(
-        self,
-        address: str,
-        method: str,
-        request: Message,
-        reply_class: type[ReplyT],
-        *,
-        timeout_s: float = IDLE_TIMEOUT_S,
+    async def call_join(
+        self, address: str, request: pb.JoinRequest, *, timeout_s: float = IDLE_TIMEOUT_S
+    ) -> pb.JoinReply | None:
+        """Call `Join`, with the same result for a failure as `call_hello`."""
+        return await self._call(address, lambda channel: PeerStub(channel).Join(request), timeout_s)
+
+    async def call_member_list(self, address: str) -> rpc.MemberListResponse | None:
+        """Call etcd's `MemberList` on a client port, with the same result for a failure as `call_hello`."""
+
+        def start(channel: grpc.aio.Channel) -> Any:
+            serialize, parse = rpc.MemberListRequest.SerializeToString, rpc.MemberListResponse.FromString
+            return channel.unary_unary(_MEMBER_LIST_METHOD, serialize, parse)(rpc.MemberListRequest())
+
+        return await self._call(address, start, IDLE_TIMEOUT_S)
+
+    async def _call(
+        self, address: str, start: Callable[[grpc.aio.Channel], Awaitable[ReplyT | None]], timeout_s: float
     ) -> ReplyT | None:
-        """Call a gRPC method on a new connection. Return None if no valid reply arrives in time."""
-        fields = {"address": address, "method": method}
+        """Make a unary call on a new connection, and record why it failed."""
+        fields = {"address": address}
         reply = refusal = failure = None
         try:
             async with asyncio.timeout(timeout_s), self.channel(address) as channel:
-                call: Any = channel.unary_unary(method, None, None)
-                reply = reply_class.FromString(await call(request.SerializeToString()))
+                reply = await start(channel)
+            if reply is None:  # grpcio's result for a message that it cannot parse
+                logger.warning("malformed reply; check the address", extra=fields)
         except TlsError as error:
             refusal = str(error)
         except grpc.aio.AioRpcError as error:
@@ -159,8 +173,6 @@ class Connector:
         except OSError as error:
             failure = str(error) or f"no reply within {timeout_s:g} s"
             logger.debug("peer did not answer", extra={**fields, "reason": error})
-        except DecodeError as error:
-            logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
         self.connection_errors.pop(address, None)
         if failure:
             self.connection_errors[address] = failure

@@ -11,8 +11,8 @@ from math import inf
 from typing import Any, Final, TypeAlias
 
 import grpc.aio
-from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
+from kvproto.paxos_pb2_grpc import PeerStub
 from kvproto.status import Code
 
 from kvstore.paxos.types import NodeId
@@ -20,7 +20,7 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import Handshake, handshake_to_wire
 from kvstore.peers.transport.inbound import ReplyStream
 from kvstore.peers.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.peers.transport.wire import EOF, KEEPALIVE_S, SNAPSHOT_METHOD
+from kvstore.peers.transport.wire import EOF, KEEPALIVE_S
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ async def fetch_snapshot(
     watchdog = Watchdog(connector, address)
     try:
         async with watchdog.watching(), connector.channel(address) as channel:
-            call: Any = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString, None)(request)
+            call = PeerStub(channel).Snapshot(request)
             try:
                 await _receive(call, on_chunk, watchdog)
             finally:
@@ -95,8 +95,6 @@ async def fetch_snapshot(
         raise SnapshotTransferError(str(error)) from error
     except grpc.aio.AioRpcError as error:
         raise SnapshotTransferError(f"{error.code().name}: {error.details()}") from error
-    except DecodeError as error:
-        raise SnapshotTransferError("malformed snapshot chunk") from error
 
 
 async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> None:
@@ -106,14 +104,16 @@ async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> Non
         started_at = loop.time()
         try:
             async with asyncio.timeout(_CHUNK_TIMEOUT_S):
-                while (raw := await call.read()) == b"":  # a keepalive
+                while (chunk := await call.read()) == pb.SnapshotChunk():  # a keepalive
                     watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
         except TimeoutError as error:
             raise SnapshotTransferError(f"no chunk received for {_CHUNK_TIMEOUT_S:g} s") from error
-        if raw is EOF:
+        if chunk is EOF:
             return
+        if chunk is None:  # grpcio's result for a message that it cannot parse
+            raise SnapshotTransferError("malformed snapshot chunk")
         chunk_s = max(chunk_s * 0.75, loop.time() - started_at)
         # Suspend the watchdog meanwhile, so that a slow local disk is not taken for a stalled connection.
         watchdog.record_progress(extra_timeout_s=inf)
-        await on_chunk(pb.SnapshotChunk.FromString(raw).data)
+        await on_chunk(chunk.data)
         watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)

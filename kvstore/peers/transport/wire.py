@@ -13,11 +13,13 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.system.varint import VARINTS
 
-SERVICE: Final = "kvstore.paxos.v1.Peer"
-LINK_METHOD: Final = f"/{SERVICE}/Link"
-HELLO_METHOD: Final = f"/{SERVICE}/Hello"
-JOIN_METHOD: Final = f"/{SERVICE}/Join"
-SNAPSHOT_METHOD: Final = f"/{SERVICE}/Snapshot"
+_PEER: Final = pb.DESCRIPTOR.services_by_name["Peer"]
+_PATHS: Final = {method.name: f"/{_PEER.full_name}/{method.name}" for method in _PEER.methods}
+SERVICE: Final = _PEER.full_name
+LINK_METHOD: Final = _PATHS["Link"]
+HELLO_METHOD: Final = _PATHS["Hello"]
+JOIN_METHOD: Final = _PATHS["Join"]
+SNAPSHOT_METHOD: Final = _PATHS["Snapshot"]
 
 EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
 

@@ -18,7 +18,6 @@ from kvstore.peers.transport import connector as connector_module
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.snapshots import SnapshotTransferError
-from kvstore.peers.transport.wire import HELLO_METHOD, JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
 from tests.peers.transport.peers import CONFIGURATION, STORAGE_IDS, make_handshake, running_link, running_listener
 from tests.peers.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
@@ -69,11 +68,11 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
         "handle_join": join,
     }
     async with running_listener(**options) as (receiver, address):
-        for method, request, reply_class in (
-            (HELLO_METHOD, pb.HelloRequest(node_id=2), pb.HelloReply),
-            (JOIN_METHOD, pb.JoinRequest(join=pb.JoinMember(node_id=2, address=claims["address"])), pb.JoinReply),
+        for call, request in (
+            (connector.call_hello, pb.HelloRequest(node_id=2)),
+            (connector.call_join, pb.JoinRequest(join=pb.JoinMember(node_id=2, address=claims["address"]))),
         ):
-            reply = await connector.call_unary(address, method, request, reply_class, timeout_s=WAIT_S)
+            reply = await call(address, request, timeout_s=WAIT_S)
             errors.append(connector.access_errors[address] if reply is None else None)
         try:
             await destination.fetch(connector, address, make_handshake(**claims))

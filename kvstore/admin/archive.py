@@ -25,8 +25,8 @@ from kvproto.log_pb2 import LogReadResponse
 from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.admin.restore import RestoreSummary, restore
-from kvstore.admin.urls import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.before_1_0 import queue_steps
 from kvstore.before_1_0.increments import cut_increment
 from kvstore.paxos.cluster_configuration import ClusterConfiguration

@@ -49,8 +49,8 @@ from kvstore.admin.archive import (
 )
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, Version, temporary_file
 from kvstore.admin.restore import verify_backup
-from kvstore.admin.urls import Location, StorageRefused, StorageUnavailable, Version, temporary_file
 from kvstore.state.timeline import Run, last_run_below
 from kvstore.system.threads import start_in_own_thread
 

@@ -33,7 +33,7 @@ from rich.table import Table
 
 from kvstore.acceptor_log.directory import refuse_older_format
 from kvstore.acceptor_log.errors import StorageError
-from kvstore.admin import urls
+from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import CheckResult, check_backup, check_log, check_state, copy_and_verify_log
@@ -41,12 +41,12 @@ from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, e
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
+from kvstore.admin.object_store import Location, fetched, hide_secrets, is_local, saving_to
 from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import delete_state, reset_acceptor_log
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
-from kvstore.admin.urls import Location, fetched, hide_secrets, is_local, saving_to
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
@@ -523,7 +523,7 @@ def restore_command(
     )
 
 
-def _reading(backup: Path, progress: urls.Progress) -> Callable[[int], None]:
+def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], None]:
     """Return a function that takes the size of each chunk read from `backup`, and reports their sum."""
     done_bytes, total_bytes = 0, backup.stat().st_size if backup.exists() else None
 
@@ -650,7 +650,7 @@ def _progress() -> Progress:
 
 
 @contextlib.contextmanager
-def _activities() -> Iterator[urls.Progress]:
+def _activities() -> Iterator[object_store.Progress]:
     """Show the progress of successive activities: as a bar in a terminal, and elsewhere as a line every few seconds."""
     with _progress() as bar:
         task = bar.add_task("starting", total=None)

@@ -14,8 +14,8 @@ from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.admin.archive import MANIFEST, Archive, File, list_files
 from kvstore.admin.archiver import Archiver, Report
+from kvstore.admin.object_store import Location, StorageRefused, Version, temporary_file
 from kvstore.admin.restore import write_backup
-from kvstore.admin.urls import Location, StorageRefused, Version, temporary_file
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store

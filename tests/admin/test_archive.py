@@ -24,7 +24,7 @@ from kvstore.admin import restore as restore_module
 from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.errors import AdminError
-from kvstore.admin.urls import Location, StorageUnavailable, temporary_file
+from kvstore.admin.object_store import Location, StorageUnavailable, temporary_file
 from kvstore.state.database.connection import open_state
 from tests.admin.archives import foreign_backup, rigged, to_datetime
 from tests.cli.test_admin import admin

@@ -13,7 +13,7 @@ import pytest
 from kvclient import Client, Compacted
 
 from kvstore.admin.archive import MANIFEST, File, list_files
-from kvstore.admin.urls import StorageUnavailable
+from kvstore.admin.object_store import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
 from tests.docs.pages import ROOT
 from tests.e2e.clusters import kv_admin
@@ -178,7 +178,7 @@ def test_commands_with_s3(kv_cluster, kv_client, tmp_path, bucket):
 def test_download_does_not_hold_the_file_in_memory(tmp_path, bucket):
     script = f"""
 import tracemalloc
-from kvstore.admin.urls import Location
+from kvstore.admin.object_store import Location
 location = Location("{bucket}")
 location.write("large", bytes(60 << 20))
 tracemalloc.start()

@@ -28,10 +28,10 @@ needs_s3 = pytest.mark.needs("weed")
 # Runs the commands between semicolons in one process, with shorter waits and smaller parts.
 IMPATIENT = """
 import sys
-from kvstore.admin import s3, urls
+from kvstore.admin import s3, object_store
 from kvstore.cli.admin import cli
 s3.TIMEOUT_MIN_S, s3._PART_BYTES, s3._UNMEASURED_BYTES_PER_S = 0.1, 5 << 20, 100 << 20
-urls.PATIENCE_S, urls._RETRY_MIN_S = float(sys.argv[1]), 0.01
+object_store.PATIENCE_S, object_store._RETRY_MIN_S = float(sys.argv[1]), 0.01
 for command in sys.argv[2].split(";"):
     try:
         cli(command.split())

@@ -9,7 +9,7 @@ def scrape(metrics: CallerMetrics, name: str) -> dict[str, float]:
     return {sample.labels["caller"]: sample.value for sample in samples if sample.name == name}
 
 
-def test_metrics_name_few_callers_but_always_the_pick_victim():
+def test_metrics_name_few_callers_but_always_the_one_with_most_memory():
     scheduler = Scheduler()
     accounts = [scheduler.open(scheduler.pool("client"), "10.0.0.1") for _ in range(200)]
     for number, account in enumerate(accounts):

@@ -44,7 +44,7 @@ async def test_stalled_connections_are_closed_only_as_far_as_somebody_needs_thei
     assert f"user user holds {104 * MB} bytes" in node.cut_off[stalled]
 
 
-async def test_connections_that_wait_for_each_others_memory_lose_the_pick_victim():
+async def test_connections_that_wait_for_each_others_memory_lose_the_largest():
     node = Node(memory_max=100 * MB)
     accounts = [node.connect("user") for _ in range(3)]
     for account, size in zip(accounts, (55, 60, 50), strict=True):

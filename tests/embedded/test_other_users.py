@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from kvclient.cli.credentials import CredentialOptions
 
 import kvstore
-from kvstore.admin.urls import Location, StorageRefused
+from kvstore.admin.object_store import Location, StorageRefused
 from kvstore.cli import admin
 from kvstore.embedded import node as embedded_node
 from kvstore.system.row_table import open_table, table_name

@@ -19,8 +19,8 @@ from kvproto.etcd.rpc_pb2 import RequestOp, TxnRequest
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import check_log, check_state
 from kvstore.admin.errors import AdminError
+from kvstore.admin.object_store import Location
 from kvstore.admin.quorum_loss import salvage
-from kvstore.admin.urls import Location
 from kvstore.state.errors import UnknownCommand
 from tests.e2e.clusters import kv_admin
 from tests.releases.make_fixture import start

@@ -17,8 +17,8 @@ from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
 from kvstore.admin.archive import MANIFEST, Archive, File, Manifest
+from kvstore.admin.object_store import Location
 from kvstore.admin.restore import write_backup
-from kvstore.admin.urls import Location
 from kvstore.paxos.types import Configuration, Payload, Value
 from kvstore.peers.snapshot.stream import SnapshotReader, SnapshotWriter, open_frame
 from kvstore.replica.requests.applier import member_set

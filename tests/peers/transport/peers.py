@@ -238,14 +238,14 @@ async def final_status(call: Any) -> tuple[grpc.StatusCode, str]:
 
 
 @contextlib.asynccontextmanager
-async def fake_peer(script: PeerScript) -> AsyncIterator[str]:
-    """Serve `Link` calls with `script`, and yield the address."""
+async def fake_peer(script: PeerScript, method: str = "Link") -> AsyncIterator[str]:
+    """Serve the calls of `method` with `script`, and yield the address."""
 
     async def handle(_requests: Any, context: Any) -> None:
         await script(context)
 
     server = grpc.aio.server()
-    handlers = {"Link": grpc.stream_stream_rpc_method_handler(handle)}
+    handlers = {method: grpc.stream_stream_rpc_method_handler(handle)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

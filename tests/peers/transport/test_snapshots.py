@@ -8,7 +8,7 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import Channel, handshake_to_wire
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.peers.transport.wire import GRPC_OPTIONS, SNAPSHOT_METHOD
-from tests.peers.transport.peers import make_handshake, running_listener
+from tests.peers.transport.peers import fake_peer, make_handshake, running_listener
 from tests.peers.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
 from tests.waiting import until
 
@@ -27,6 +27,12 @@ async def test_receiver_learns_why_the_sender_gave_up() -> None:
         with pytest.raises(SnapshotTransferError, match="the disk is gone"):
             await destination.fetch(Connector(tls=None), address, make_handshake(channel=Channel.BULK))
     assert destination.content == SNAPSHOT_CONTENT[: source.fail_at]
+
+
+async def test_malformed_chunk_fails_the_transfer() -> None:
+    async with fake_peer(lambda context: context.write(b"\xff"), "Snapshot") as address:
+        with pytest.raises(SnapshotTransferError, match="malformed"):
+            await MemoryDestination().fetch(Connector(tls=None), address, make_handshake(channel=Channel.BULK))
 
 
 async def test_rejected_handshake_gets_no_snapshot() -> None:

@@ -68,6 +68,10 @@ class Manifest(NamedTuple):
                 return manifest
         return None
 
+    def write(self, location: Location) -> None:
+        """Replace the stored manifest. Raises the errors of `Location.write`."""
+        location.write(MANIFEST, json.dumps(self._asdict()).encode())
+
 
 def describe_lost_manifest(location: Location) -> str:
     """Return the warning for an archive that has files, but no usable manifest."""

@@ -5,8 +5,8 @@ It has three steps, which run in separate threads so that a slow one does not ho
 - `follow` polls the log like any client, so the cluster keeps nothing for it. If no node still has the slots that it
   needs, there is a *gap*, and it follows the log from the present.
 - `reconcile` lists the archive, reads back the files that are new or changed, compares them with the cluster's history,
-  and asks restore's planner what they can restore. The metrics and all decisions come from its `Report`, never from a
-  memory of what was written (Honest reports).
+  and asks restore's planner what they can restore. The metrics and all decisions come from its `Report` (Honest
+  reports). It remembers only how far it has written, which adds files that must exist; those are read back too.
 - `maintain` does what that report finds due: a base, pruning, or a *drill*, which is a trial restore.
 
 Only one archiver runs on an archive: a new one takes over if the manifest has stopped changing, and one that finds
@@ -14,7 +14,6 @@ another's name in it exits. Two can overlap briefly, which is harmless, because 
 The new one therefore copies the log while it waits to take over, before the cluster truncates it.
 """
 
-import json
 import logging
 import secrets
 import socket
@@ -233,7 +232,7 @@ class Archiver(Collector):
         owner = f"{socket.gethostname()}/{secrets.token_hex(4)}"
         self._claimed_at_renewal = self._manifest.renewals + 1
         self._manifest = self._manifest._replace(cluster_id=cluster_id, owner=owner, renewals=self._claimed_at_renewal)
-        self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
+        self._manifest.write(self._location)
 
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
         """Return the newest intact segment or start. Listing days of files could take longer than the log lasts."""
@@ -276,7 +275,7 @@ class Archiver(Collector):
                 is_late_write = stored.renewals < self._claimed_at_renewal
                 if stored.owner not in ("", last.owner) and not is_late_write:
                     raise self._in_use(stored)
-            self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
+            self._manifest.write(self._location)
 
     def _in_use(self, manifest: Manifest) -> AdminError:
         return AdminError(f"the archiver {manifest.owner} writes to {self._location.url}; stop it or use another URL")

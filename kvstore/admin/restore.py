@@ -135,6 +135,7 @@ def restore(
         with backup.open("rb") as source:
             sha256_prefix = _extract_database(source, incoming, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
+            _refuse_acceptor_log(connection, backup)
             _check_database(connection)
         with closing(open_state(incoming)) as connection:
             store = Store(connection)
@@ -171,6 +172,13 @@ def restore(
             with suppress(OSError):
                 data_dir.rmdir()  # fails unless it is empty
     return summary
+
+
+def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
+    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'promises'").fetchone():
+        raise UnusableBackup(
+            f"{backup} is an acceptor log, not a backup; use one from `kv-admin backup`, or a stopped node's state.db"
+        )
 
 
 def _check_cluster_version(store: Store) -> None:

@@ -335,15 +335,16 @@ def archive(
     click.get_current_context().with_resource(stderr_in_background())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
+    logger = logging.getLogger("kvstore.admin")
     with (
         credentials.connect(Client, endpoints) as client,
         contextlib.suppress(*() if once else (KeyboardInterrupt,)),  # the normal way to stop a service
-        _activities() if once else contextlib.nullcontext(lambda *_: None) as progress,
+        _activities(logger.info) if once else contextlib.nullcontext(lambda *_: None) as progress,
     ):
         archiver = Archiver(
             client,
             # Another user who had made its directory could delete or replace the archive.
-            Location(url, logging.getLogger("kvstore.admin").warning, progress, is_private=True),
+            Location(url, logger.warning, progress, is_private=True),
             base_interval_s=base_hours * 3600,
             keep_s=keep_hours * 3600,
             drill_interval_s=drill_hours * 3600,
@@ -649,8 +650,12 @@ def _progress() -> Progress:
     return Progress(console=_errors, transient=True, disable=not _errors.is_terminal)
 
 
+def _print_to_stderr(line: str) -> None:
+    click.echo(line, err=True)
+
+
 @contextlib.contextmanager
-def _activities() -> Iterator[object_store.Progress]:
+def _activities(print_line: Callable[[str], None] = _print_to_stderr) -> Iterator[object_store.Progress]:
     """Show the progress of successive activities: as a bar in a terminal, and elsewhere as a line every few seconds."""
     with _progress() as bar:
         task = bar.add_task("starting", total=None)
@@ -664,7 +669,7 @@ def _activities() -> Iterator[object_store.Progress]:
                 bar.update(task, completed=done, total=total)
             elif time.monotonic() >= line_at:
                 line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
-                click.echo(f"{activity}: {done / total:.0%}" if total else f"{activity}: {done:,}", err=True)
+                print_line(f"{activity}: {done / total:.0%}" if total else f"{activity}: {done:,}")
 
         yield show
 

@@ -15,6 +15,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.admin.restore import write_backup
 from kvstore.cli.admin import cli
 from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind
+from kvstore.recovery.replica import open_log
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
@@ -114,6 +115,13 @@ def test_other_files_fail_with_the_reason(backup: Path, tmp_path: Path) -> None:
             assert reason in result["detail"]
     backup.unlink()
     assert "does not exist" in check(backup)["detail"]
+
+
+def test_acceptor_log_is_not_called_corrupt(tmp_path: Path) -> None:
+    open_log(tmp_path / "node", node_id=1, has_peers=False).close()
+    result = check(tmp_path / "node" / "acceptor.db")
+    assert not result["ok"]
+    assert "is an acceptor log" in result["detail"]
 
 
 def test_full_disk_is_not_blamed_on_the_backup(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:

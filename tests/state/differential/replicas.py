@@ -1,6 +1,5 @@
 """Stores that apply the same slots after different pasts, and the run that compares them (Determinism)."""
 
-import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue, LeaseGrantRequest
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
-from kvstore.admin.archive import MANIFEST, Archive, File, Manifest
+from kvstore.admin.archive import Archive, File, Manifest
 from kvstore.admin.object_store import Location
 from kvstore.admin.restore import write_backup
 from kvstore.paxos.types import Configuration, Payload, Value
@@ -139,7 +138,7 @@ class ArchivedLog:
         content = segment.SerializeToString()
         self._location.write(file.name, content + file.digest(content))
         manifest = Manifest(segment.header.cluster_id, end=file.end)
-        self._location.write(MANIFEST, json.dumps(manifest._asdict()).encode())
+        manifest.write(self._location)
         self._values = []
 
     def check_latest(self) -> None:

@@ -6,7 +6,7 @@ The blocking client runs these methods without an event loop, so they may await 
 # ruff: noqa: SLF001  # a transaction is part of its client
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from os import PathLike
@@ -23,9 +23,10 @@ from kvclient._connection.session.pending import PendingCall
 from kvclient._connection.session.pipeline import StreamUnsupported
 from kvclient.api.auth import AsyncAuth
 from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Change, Diff, History, Moment, Rollback, parse_moment, to_revision
+from kvclient.api.history import Change, Diff, History, Moment, parse_moment, to_revision
 from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, keep_alive_call, list_call, time_to_live_call
 from kvclient.api.maintenance import AsyncMaintenance
+from kvclient.api.plan import KeyReader, Plan, put_many
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
@@ -500,6 +501,35 @@ class AsyncClient(Generic[V]):
         result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
         return result
 
+    async def put_many(
+        self,
+        values: Mapping[str, V | str] | Mapping[bytes, V | str],
+        *,
+        prune: Text | None = None,
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        atomic: bool = True,
+        timeout: Duration | None = None,
+    ) -> Plan:
+        """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
+
+        The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
+        write is overwritten, as by `put`.
+
+        Args:
+            prune: A prefix of all the keys. The other keys under it are deleted, unless they have a lease.
+
+        Raises:
+            ValueError: If `values` is empty, or has a key that does not begin with `prune`.
+        """
+        reader = KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
+        raw = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
+        pruned = None if prune is None else to_bytes(prune)
+        base = None if unchanged_since is None else (await self._resolve(unchanged_since, timeout))[0]
+        return await self._dispatcher.run_on_loop(
+            put_many(reader, raw, prune=pruned, unchanged_since=base, dry_run=dry_run, atomic=atomic)
+        )
+
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key, or with `prefix` atomically all keys that start with it.
 
@@ -667,11 +697,12 @@ class AsyncClient(Generic[V]):
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment.
+            since: Return only the changes after this moment. Of those up to the last compaction, only the last put of
+                each key that still existed is retained.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If `since` is compacted or in the future, or a compaction overtakes the iteration.
+            OutOfRange: If `since` is in the future, or a compaction overtakes the iteration.
         """
         return self._changes(self._history(key, timeout, prefix=prefix), since)
 
@@ -706,40 +737,45 @@ class AsyncClient(Generic[V]):
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is compacted or in the future. The message names the available span.
+            OutOfRange: If a moment is in the future, or its values have been compacted, as for `rollback`.
         """
         return await self._dispatcher.run_on_loop(self._history(key, timeout, prefix=prefix).diff(since, until))
 
     async def rollback(
         self,
         key: Text,
-        to: Moment,
+        to: Moment | None = None,
         *,
         prefix: bool = False,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
+        atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Rollback:
+    ) -> Plan:
         """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
-        The rollback is a new write, so watchers see it and it can be rolled back too.
+        The rollback is a new write, so watchers see it and it can be rolled back too. A value that `history` lists
+        can be restored even if its revision has been compacted; for a prefix, see `Plan.gap`.
 
         Args:
-            to: The moment whose values to restore.
+            to: The moment whose values to restore; by default, the one before the last change of a key without a lease.
             prefix: Include all keys that start with `key`.
             dry_run: Write nothing, but let the server check the size and the permissions.
             unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
+            atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
+                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is compacted or in the future. The message names the available span. Also if
-                `to` is a time before the cluster's first write; to delete the keys, pass revision 1.
-            RollbackConflict: If the keys changed after `unchanged_since`, or during the call.
-            RollbackTooLarge: If the writes do not fit in one transaction.
-            UnknownOutcome: If the rollback may or may not have been applied.
+            OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
+                the cluster's first write; to delete the keys, pass revision 1.
+            PlanConflict: If the keys changed after `unchanged_since`, or during the call.
+            PlanTooLarge: If the writes do not fit in one transaction.
+            UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
         """
+        history = self._history(key, timeout, prefix=prefix)
         return await self._dispatcher.run_on_loop(
-            self._history(key, timeout, prefix=prefix).rollback(to, unchanged_since=unchanged_since, dry_run=dry_run)
+            history.rollback(to, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
         )
 
     # Leases and coordination

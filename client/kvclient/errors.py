@@ -63,6 +63,13 @@ class RetrySessionExpired(UnknownOutcome):
     """The client's session expired while a write was unanswered, so the write cannot be retried safely."""
 
 
+class PartlyApplied(UnknownOutcome):
+    """A change in several steps failed after the first. The message says how far it got, and how to undo that."""
+
+    def __str__(self) -> str:
+        return KvError.__str__(self)
+
+
 class RequestRejected(KvError):
     """The server rejected the request and changed nothing. The client does not retry it."""
 
@@ -113,12 +120,12 @@ class ResourceExhausted(RequestRejected):
     """A limit was exceeded: too many requests, the storage quota, or the size or cost of one request."""
 
 
-class RollbackConflict(RequestRejected):
-    """Keys changed after a rollback was planned, so it wrote nothing."""
+class PlanConflict(RequestRejected):
+    """Keys changed after `rollback` or `put_many` had planned its writes, so it wrote nothing."""
 
 
-class RollbackTooLarge(RequestRejected):
-    """A rollback does not fit in one transaction, so it wrote nothing."""
+class PlanTooLarge(RequestRejected):
+    """The writes of `rollback` or `put_many` do not fit in one transaction, so it wrote nothing."""
 
 
 class PermissionDenied(RequestRejected):

@@ -3,9 +3,10 @@
 from kvclient._connection.calls import RangeOptions
 from kvclient.api.auth import AsyncAuth, AuthStatus, Permission
 from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Change, Diff, Difference, Moment, Rollback
+from kvclient.api.history import Change, Diff, Moment
 from kvclient.api.lease import AsyncLease
 from kvclient.api.maintenance import AsyncMaintenance
+from kvclient.api.plan import Difference, HistoryGap, Plan
 from kvclient.api.watch import AsyncWatch
 from kvclient.async_client import AsyncNamespace, AsyncTransaction
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
@@ -84,6 +85,7 @@ __all__ = [
     "Group",
     "GroupMember",
     "GroupWatch",
+    "HistoryGap",
     "KeyValue",
     "LeaderObserver",
     "Leadership",
@@ -98,12 +100,12 @@ __all__ = [
     "Moment",
     "Namespace",
     "Permission",
+    "Plan",
     "PrefixUsage",
     "PutResult",
     "RangeOptions",
     "RangeResult",
     "ReadWriteLock",
-    "Rollback",
     "Semaphore",
     "Transaction",
     "TxnResult",

@@ -92,6 +92,7 @@ def look_back(client) -> None:
     list(client.history("a", since=before))
     client.diff("", before, prefix=True)
     client.rollback("", before, prefix=True)
+    client.put_many({"a": "3"})
 
 
 @use

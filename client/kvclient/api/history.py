@@ -2,47 +2,38 @@
 
 All three are built on etcd's reads, watches and transactions, so they need exactly the permissions that those need.
 Only times and authors come from a service that etcd lacks.
+
+Compaction keeps the last put of each key that still exists. The server refuses to read at the revisions of these puts,
+but they are part of the history, so older revisions are reconstructed from them as far as that is possible.
 """
 
 import re
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final, Generic, TypeAlias
 
-from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
 
 from kvclient._connection import calls
 from kvclient._connection.clock import monotonic
 from kvclient._connection.manager import ConnectionManager
-from kvclient._connection.retry import SIZE_MESSAGE_PARTS
+from kvclient.api.plan import Difference, HistoryGap, KeyReader, Pairs, Plan, Planner, differs, is_leased, pair_up
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import (
-    Code,
-    Compacted,
-    DeadlineExceeded,
-    FutureRevision,
-    InvalidArgument,
-    OutOfRange,
-    ResourceExhausted,
-    RollbackConflict,
-    RollbackTooLarge,
-    Unsupported,
-)
+from kvclient.errors import Code, Compacted, DeadlineExceeded, FutureRevision, OutOfRange, Unsupported
 from kvclient.model.arguments import Duration
-from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes, to_printable
-from kvclient.model.results import Event, KeyValue, TxnResult, V
-from kvclient.model.transaction import Compare, Delete, Put, TransactionBuilder
+from kvclient.model.keys import Text, key_or_prefix, to_bytes, to_printable
+from kvclient.model.results import Event, KeyValue, V
 from kvclient.model.values import BYTES, Codec, decode_kv
 
-__all__ = ["Change", "Diff", "Difference", "Moment", "Rollback", "format_time", "parse_moment"]
+__all__ = ["Change", "Diff", "Moment", "format_time", "parse_moment"]
 
 Moment: TypeAlias = int | datetime | timedelta | str
 """A revision, a time, a duration ago on the cluster's clock, or text for `parse_moment`. A naive time is local."""
 
 _PROGRESS_POLL_S: Final = 0.02
-_REVISION_MAX: Final = 2**63 - 1
 _SERVICE: Final = "/kvstore.history.v1.History"
 _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10  # per request
@@ -94,21 +85,16 @@ class Change(Event[V]):
 
 
 @dataclass(frozen=True, slots=True)
-class Difference(Generic[V]):
-    """A key that has different values in two states. `old` or `new` is None where the key does not exist."""
-
-    key: bytes
-    old: KeyValue[V] | None
-    new: KeyValue[V] | None
-
-
-@dataclass(frozen=True, slots=True)
 class Diff(Generic[V]):
-    """The `differences`, in key order, between the revisions `since` and `until`. It iterates over them."""
+    """The `differences`, in key order, between the revisions `since` and `until`. It iterates over them.
+
+    If a prefix was compared at a compacted revision, `gap` says what is unknown about it.
+    """
 
     since: int
     until: int
     differences: tuple[Difference[V], ...]
+    gap: HistoryGap | None = None
 
     def __iter__(self) -> Iterator[Difference[V]]:
         return iter(self.differences)
@@ -118,22 +104,12 @@ class Diff(Generic[V]):
 
 
 @dataclass(frozen=True, slots=True)
-class Rollback:
-    """What a rollback did or would do. Values are not decoded, because a malformed one may be what is being undone.
+class _State:
+    """The keys at `revision`. They are read at `read_revision`, which is later if `revision` has been compacted."""
 
-    Attributes:
-        to: The revision whose values are restored.
-        base_revision: The revision that was compared with it.
-        differences: The writes, in key order: `old` is replaced by `new`.
-        leased_keys: Keys that differ but are left alone, because they have a lease at either revision.
-        revision: The revision of the rollback itself, or None if nothing was written.
-    """
-
-    to: int
-    base_revision: int
-    differences: tuple[Difference[bytes], ...]
-    leased_keys: tuple[bytes, ...]
-    revision: int | None = None
+    revision: int
+    read_revision: int
+    gap: HistoryGap | None = None
 
 
 class History(Generic[V]):
@@ -156,6 +132,7 @@ class History(Generic[V]):
         self._namespace = namespace
         self._values = values
         self._timeout_s = connections.context.timeout_or_default(timeout)
+        self._reader = KeyReader(connections, namespace, self._timeout_s)
         self._next_revision = 0  # of `next_page`
         self._last_revision = 0
 
@@ -165,21 +142,28 @@ class History(Generic[V]):
         if events is None:
             return None
         changes: list[Change[V]] = []
-        while len(changes) < len(events):
+        for event, (time_ms, author) in zip(events, await self._stamps(events), strict=True):
+            time = _EPOCH + time_ms * _MILLISECOND if time_ms else None
+            changes.append(Change(event.key, event.revision, self._decode(event.kv), time=time, author=author))
+        return changes
+
+    def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
+        return None if kv is None else decode_kv(self._values, kv)
+
+    async def _stamps(self, events: list[Event[bytes]]) -> list[tuple[int, str]]:
+        """Return each event's Unix time in milliseconds, which is 0 if unknown, and its author."""
+        stamps: list[tuple[int, str]] = []
+        while len(stamps) < len(events):
             request, size_bytes = StampListRequest(), 0
-            for event in events[len(changes) : len(changes) + _STAMPS_PER_REQUEST]:
+            for event in events[len(stamps) : len(stamps) + _STAMPS_PER_REQUEST]:
                 size_bytes += len(key := self._namespace + event.key)
                 if request.changes and size_bytes > _STAMP_KEY_BYTES:
                     break
                 request.changes.add(key=key, revision=event.revision)
-            for time_ms, author in await self._stamps(request):
-                event = events[len(changes)]
-                kv = None if event.kv is None else decode_kv(self._values, event.kv)
-                time = _EPOCH + time_ms * _MILLISECOND if time_ms else None
-                changes.append(Change(event.key, event.revision, kv, time=time, author=author))
-        return changes
+            stamps += await self._list_stamps(request)
+        return stamps
 
-    async def _stamps(self, request: StampListRequest) -> list[tuple[int, str]]:
+    async def _list_stamps(self, request: StampListRequest) -> list[tuple[int, str]]:
         call = calls.Call(f"{_SERVICE}/StampList", request, StampListResponse, lambda found: found, is_read=True)
         try:
             response = await self._connections.run_unary(call, self._timeout_s)
@@ -193,6 +177,12 @@ class History(Generic[V]):
         if isinstance(moment, int) and not isinstance(moment, bool):
             await self._check_available(moment)
             return moment
+        found = await self._look_up_time(moment)
+        if found.revision:
+            return found.revision
+        raise _unavailable(_describe(moment), found, is_future=found.time_ms > found.now_ms, endpoint=self._endpoint)
+
+    async def _look_up_time(self, moment: object) -> RevisionAtResponse:
         if isinstance(moment, datetime):
             request = RevisionAtRequest(time_ms=(moment.astimezone(UTC) - _EPOCH) // _MILLISECOND)
         elif isinstance(moment, timedelta):
@@ -200,161 +190,165 @@ class History(Generic[V]):
         else:
             raise TypeError(f"a moment is a revision, a datetime, a timedelta or text, not {moment!r}")
         try:
-            found = await self._look_up(request)
+            return await self._look_up(request)
         except Unsupported as error:
             message = "this server does not record times, as etcd does not; use a revision"
             raise Unsupported(code=error.code, message=message, endpoint=error.endpoint) from None
-        if found.revision:
-            return found.revision
-        raise _unavailable(
-            _describe_time(moment), found, is_future=found.time_ms > found.now_ms, endpoint=self._endpoint
-        )
 
     async def _look_up(self, request: RevisionAtRequest) -> RevisionAtResponse:
         call: calls.Call[RevisionAtResponse]
         call = calls.Call(f"{_SERVICE}/RevisionAt", request, RevisionAtResponse, lambda found: found, is_read=True)
         return await self._connections.run_unary(call, self._timeout_s)
 
+    async def _locate(self, moment: Moment) -> _State:
+        """Find a moment that may have been compacted. Such a time gets the revision of the last put kept before it."""
+        moment = parse_moment(moment) if isinstance(moment, str) else moment
+        with suppress(Compacted):
+            revision = await self.revision_at(moment)
+            return _State(revision, revision)
+        if isinstance(moment, int):
+            return _State(moment, (await self._span()).oldest_revision)
+        found = await self._look_up_time(moment)
+        puts = await self._kept_puts(found.oldest_revision)
+        stamped = zip(puts, await self._stamps(puts), strict=True)
+        earlier = [put.revision for put, (time_ms, _) in stamped if time_ms <= found.time_ms]
+        return _State(max(earlier, default=0), found.oldest_revision)
+
+    async def _kept_puts(self, compact_revision: int) -> list[Event[bytes]]:
+        """Return the puts that compaction kept, oldest first. A watch does not replay them."""
+        puts = [Event(kv.key, kv.mod_revision, kv) async for kv in self._reader.scan(self._keys, compact_revision)]
+        return sorted(puts, key=lambda put: put.revision)
+
     async def _next_events(self, since: Moment | None) -> list[Event[bytes]] | None:
         if not self._last_revision:
             self._last_revision = await self._current_revision()
-            if since is not None:
-                self._next_revision = await self.revision_at(since) + 1
-            else:
-                # Compaction keeps the last put of each key that still existed, but a watch does not replay those.
-                oldest = (await self._span()).oldest_revision
-                self._next_revision = oldest + 1
-                kvs = sorted([kv async for kv in self._scan(oldest)], key=lambda kv: kv.mod_revision)
-                return [Event(kv.key, kv.mod_revision, kv) for kv in kvs]
+            start = await self._locate(1 if since is None else since)
+            self._next_revision = start.read_revision + 1
+            if start.revision < start.read_revision:
+                return [put for put in await self._kept_puts(start.read_revision) if put.revision > start.revision]
         if self._next_revision > self._last_revision:
             return None
-        return await self._replay()
+        events, self._next_revision = await self._replay(self._next_revision, self._last_revision)
+        return events
 
-    async def _replay(self) -> list[Event[bytes]]:
-        """Read about one page of events, ending between two revisions."""
-        cursor = WatchCursor(self._keys, start_revision=self._next_revision, prev_kv=False, namespace=self._namespace)
+    async def _replay(self, first_revision: int, last_revision: int) -> tuple[list[Event[bytes]], int]:
+        """Return about one page of events, ending between two revisions, and the first revision of the next page."""
+        cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
         events: list[Event[bytes]] = []
         size_bytes, deadline = 0, monotonic() + self._timeout_s
         async with AsyncWatch[bytes](self._connections, cursor, timeout_s=self._timeout_s) as watch:
-            while watch.revision < self._last_revision:
+            while watch.revision < last_revision:
                 if (event := watch.next_nowait() or await watch.next(timeout=_PROGRESS_POLL_S)) is not None:
-                    if event.revision > self._last_revision:
+                    if event.revision > last_revision:
                         break
                     events.append(event)
                     size_bytes += len(event.key) + len(event.value or b"")
                     deadline = monotonic() + self._timeout_s
                     is_full = size_bytes >= calls.PAGE_BYTES or len(events) >= calls.PAGE_KEYS_MAX
                     if is_full and watch.revision >= event.revision:
-                        self._next_revision = watch.revision + 1
-                        return events
-                elif watch.revision < self._last_revision:
+                        return events, watch.revision + 1
+                elif watch.revision < last_revision:
                     if monotonic() > deadline:
                         message = f"timed out reading the history after revision {watch.revision}; raise the timeout"
                         raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
                     await watch._request_progress()  # noqa: SLF001  # only this tells that no event is left
-        self._next_revision = self._last_revision + 1
-        return events
+        return events, last_revision + 1
 
     async def diff(self, since: Moment, until: Moment | None) -> Diff[V]:
         """Compare two moments. See `Client.diff`."""
-        since = await self.revision_at(since)
-        until = await (self._current_revision() if until is None else self.revision_at(until))
-        differences: list[Difference[V]] = []
-        for item in await self._compare(since, until):
-            old = None if item.old is None else decode_kv(self._values, item.old)
-            new = None if item.new is None else decode_kv(self._values, item.new)
-            differences.append(Difference(item.key, old, new))
-        return Diff(since, until, tuple(differences))
+        old = await self._state_at(since)
+        new = await self._state_at(await self._current_revision() if until is None else until)
+        differences = [
+            Difference(item.key, self._decode(item.old), self._decode(item.new))
+            async for item in pair_up(self._scan(old), self._scan(new))
+            if differs(item)
+        ]
+        return Diff(old.revision, new.revision, tuple(differences), old.gap or new.gap)
 
-    async def rollback(self, to: Moment, *, unchanged_since: Moment | None, dry_run: bool) -> Rollback:
+    async def rollback(self, to: Moment | None, *, unchanged_since: Moment | None, dry_run: bool, atomic: bool) -> Plan:
         """Restore the values of a moment. See `Client.rollback`."""
+        base = await (self._current_revision() if unchanged_since is None else self.revision_at(unchanged_since))
+        if to is None:
+            to = await self._before_last_change(base)
         moment = parse_moment(to) if isinstance(to, str) else to
-        to = await self.revision_at(moment)
-        if to == 1 and not isinstance(moment, int):  # more likely a mistyped time than a wish to delete everything
+        target = await self._state_at(moment)
+        if target.revision == 1 and not isinstance(moment, int):  # more likely a typo than a wish to delete everything
             message = (
-                f"{_describe_time(moment)} is before the cluster's first write, so a rollback would delete "
+                f"{_describe(moment)} is before the cluster's first write, so a rollback would delete "
                 f"{self._name}; choose a later time, or roll back to revision 1 if you want that"
             )
             raise OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
-        base = await (self._current_revision() if unchanged_since is None else self.revision_at(unchanged_since))
-        writes, leased = [], []
-        for item in await self._compare(base, to):
-            if _is_leased(item):
-                leased.append(item.key)
-            else:
-                writes.append(item)
-        plan = Rollback(to, base, tuple(writes), tuple(leased))
-        if dry_run:
-            if writes:
-                await self._commit(plan, mod_revision_end=0)  # never true, so the server only checks size and access
-            return plan
-        # The transaction notices every put, and the deletion of a key that it writes. No comparison can notice the
-        # deletion of any other key, so count them. One that slips in after the count commutes with the rollback.
-        result = None
-        if await self._count(0) == await self._count(base):
-            result = await self._commit(plan, mod_revision_end=base + 1)
-        # No comparison of a range can exempt the leased keys, which may change all the time. If only they have changed,
-        # guard just the keys that are written. A write to another key that slips in commutes with the rollback too.
-        if not result:
-            changes = await self._compare(base, await self._current_revision())
-            if {item.key for item in changes if not _is_leased(item)} <= set(leased):
-                result = await self._commit(plan, mod_revision_end=_REVISION_MAX)
-        if result:
-            return replace(plan, revision=result.revision if writes else None)
-        message = (
-            f"{self._name} changed after revision {base}, so nothing was rolled back; review the changes and try again"
-        )
-        raise RollbackConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+        planner = Planner(self._reader, partial(self._compare, target=target), self._keys)
+        plan = await planner.run(base, dry_run=dry_run, atomic=atomic)
+        return replace(plan, to=target.revision, gap=target.gap)
 
-    async def _commit(self, plan: Rollback, *, mod_revision_end: int) -> TxnResult:
-        txn: TransactionBuilder[bytes] = TransactionBuilder(self._namespace)
-        for item in plan.differences:
-            txn.when(Compare.mod(item.key) == (0 if item.old is None else item.old.mod_revision))
-            txn.then(Delete(item.key) if item.new is None else Put(item.key, item.new.value))
-        call = calls.transaction(txn)
-        assert isinstance(call.request, rpc.TxnRequest)
-        key, end = self._keys
-        call.request.compare.add(key=key, range_end=end, target="MOD", result="LESS", mod_revision=mod_revision_end)
-        try:
-            return await self._connections.run_unary(call, self._timeout_s)
-        except (InvalidArgument, ResourceExhausted) as error:
-            if not any(text in error.message for text in SIZE_MESSAGE_PARTS):
-                raise
+    async def _before_last_change(self, base: int) -> int:
+        """Return the newest revision to which a rollback from `base` would write anything, or `base` if none."""
+        oldest = (await self._span()).oldest_revision
+        current = {kv.key: kv async for kv in self._reader.scan(self._keys, base)}
+        last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
+        # The change is the last put or a later delete, unless that put wrote the same value again.
+        for start in sorted({max(last_put - 1, oldest), oldest}, reverse=True):
+            to_restore = {item.key async for item in self._compare(base, _State(start, start)) if _is_restored(item)}
+            last_change, next_revision = 0, start + 1
+            while next_revision <= base:
+                events, next_revision = await self._replay(next_revision, base)
+                for event in events:
+                    if event.key in to_restore:
+                        last_change = event.revision
+                        to_restore.remove(event.key)
+                    if _is_restored(Difference(event.key, current.get(event.key), event.kv)):
+                        to_restore.add(event.key)
+            if last_change:
+                return last_change - 1
+        if oldest == 1:
+            return base
+        message = f"no change of {self._name} can be undone: the history up to revision {oldest} has been compacted"
+        raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
+
+    async def _state_at(self, moment: Moment) -> _State:
+        """Find a moment, and raise `Compacted` if none of its values is left, or if one is known to be lost."""
+        state = await self._locate(moment)
+        if state.revision == state.read_revision:
+            return state
+        created_keys, lost_keys = [], []
+        has_values, last_put = False, 0
+        async for kv in self._scan(state):
+            if kv.mod_revision <= state.revision:
+                has_values = True
+            elif not kv.lease:
+                last_put = max(last_put, kv.mod_revision)
+                if kv.create_revision > state.revision:
+                    created_keys.append(kv.key)
+                else:
+                    lost_keys.append(kv.key)
+        if not has_values:
+            raise _unavailable(_describe(moment), await self._span(), is_future=False, endpoint=self._endpoint)
+        if lost_keys:
             message = (
-                f"a rollback of {len(plan.differences)} keys ({call.request.ByteSize()} bytes) is too large to be "
-                f"atomic, so nothing was written ({error.message}); roll back narrower prefixes, or raise the "
-                "servers' --max-txn-ops and --max-request-bytes"
+                f"the value of '{to_printable(lost_keys[0])}' at {_describe(moment)} has been compacted; "
+                f"choose revision {last_put} or later, or a single key"
             )
-            raise RollbackTooLarge(code=error.code, message=message, endpoint=error.endpoint) from None
+            raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
+        if not self._keys.range_end:
+            return state
+        return replace(state, gap=HistoryGap(state.revision, state.read_revision, tuple(created_keys)))
 
-    async def _compare(self, old_revision: int, new_revision: int) -> list[Difference[bytes]]:
-        """Merge two scans, so that only the differences stay in memory."""
-        olds, news = self._scan(old_revision), self._scan(new_revision)
-        old, new = await anext(olds, None), await anext(news, None)
-        differences = []
-        while old or new:
-            key = min(kv.key for kv in (old, new) if kv)
-            before, after = (kv if kv and kv.key == key else None for kv in (old, new))
-            if before is None or after is None or before.value != after.value:
-                differences.append(Difference(key, before, after))
-            if before:
-                old = await anext(olds, None)
-            if after:
-                new = await anext(news, None)
-        return differences
+    async def _scan(self, state: _State) -> AsyncIterator[KeyValue]:
+        async for kv in self._reader.scan(self._keys, state.read_revision):
+            # A key was certainly absent just before it was created. Any earlier, it may have existed and been deleted.
+            if kv.create_revision != state.revision + 1:
+                yield kv
 
-    async def _scan(self, revision: int) -> AsyncIterator[KeyValue]:
-        scan = calls.Scan(self._keys, revision=revision, keys_only=False)
-        while scan.next_page_call is not None:
-            for kv in scan.consume_page(await self._connections.run_unary(scan.next_page_call, self._timeout_s)):
-                yield calls.strip_namespace(kv, self._namespace)
+    def _compare(self, revision: int, target: _State) -> Pairs:
+        return pair_up(self._reader.scan(self._keys, revision), self._scan(target))
 
     async def _check_available(self, revision: int) -> None:
         """Raise an error that names the available span, unless `revision` can be read."""
         if revision < 1:  # a read would take it to mean "now"
             raise ValueError(f"revisions start at 1, not at {revision}")
         try:
-            await self._probe(revision)
+            await self._reader.probe(self._keys.key, revision)
         except (Compacted, FutureRevision) as error:
             span, is_future = await self._span(), isinstance(error, FutureRevision)
             raise _unavailable(f"revision {revision}", span, is_future=is_future, endpoint=error.endpoint) from None
@@ -373,7 +367,7 @@ class History(Generic[V]):
         low, high, guess = 1, current, 1
         while low < high:
             try:
-                await self._probe(guess)
+                await self._reader.probe(self._keys.key, guess)
                 high = guess
             except Compacted:
                 low = guess + 1
@@ -381,28 +375,22 @@ class History(Generic[V]):
         return low
 
     async def _current_revision(self) -> int:
-        return await self._probe(0)
-
-    async def _probe(self, revision: int) -> int:
-        """Read nothing at `revision`, and return the current revision."""
-        call = calls.range_(KeyRange(self._keys.key, b""), revision=revision, count_only=True)
-        return (await self._connections.run_unary(call, self._timeout_s)).revision
-
-    async def _count(self, revision: int) -> int:
-        call = calls.range_(self._keys, revision=revision, count_only=True)
-        return (await self._connections.run_unary(call, self._timeout_s)).count
+        return await self._reader.probe(self._keys.key)
 
     @property
     def _endpoint(self) -> str:
         return self._connections.context.endpoints[0]
 
 
-def _is_leased(item: Difference[bytes]) -> bool:
-    return any(kv and kv.lease for kv in (item.old, item.new))
+def _is_restored(item: Difference[bytes]) -> bool:
+    return differs(item) and not is_leased(item)
 
 
-def _describe_time(time: datetime | timedelta) -> str:
-    """Name a time in the notation of `parse_moment`."""
+def _describe(moment: Moment) -> str:
+    """Name a moment in the notation of `parse_moment`."""
+    time = parse_moment(moment) if isinstance(moment, str) else moment
+    if isinstance(time, int):
+        return f"revision {time}"
     if isinstance(time, datetime):
         return format_time(time)
     text, rest = "", abs(time)

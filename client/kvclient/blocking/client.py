@@ -4,15 +4,16 @@ Its methods are the coroutines of an `AsyncClient` whose dispatcher blocks while
 They therefore run on the caller's thread, and so does the application's code that they call, such as a codec.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from os import PathLike
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._connection.bridge import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
-from kvclient.api.history import Change, Diff, Moment, Rollback
+from kvclient.api.history import Change, Diff, Moment
 from kvclient.api.lease import DEFAULT_TTL_S
+from kvclient.api.plan import Plan
 from kvclient.async_client import AsyncClient
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
@@ -426,6 +427,39 @@ class Client(Blocking[AsyncClient[V]]):
         """
         return run_inline(partial(self._inner.put, key, value, lease=lease, ttl=ttl, timeout=timeout))
 
+    def put_many(
+        self,
+        values: Mapping[str, V | str] | Mapping[bytes, V | str],
+        *,
+        prune: Text | None = None,
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        atomic: bool = True,
+        timeout: Duration | None = None,
+    ) -> Plan:
+        """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
+
+        The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
+        write is overwritten, as by `put`.
+
+        Args:
+            prune: A prefix of all the keys. The other keys under it are deleted, unless they have a lease.
+
+        Raises:
+            ValueError: If `values` is empty, or has a key that does not begin with `prune`.
+        """
+        return run_inline(
+            partial(
+                self._inner.put_many,
+                values,
+                prune=prune,
+                dry_run=dry_run,
+                unchanged_since=unchanged_since,
+                atomic=atomic,
+                timeout=timeout,
+            )
+        )
+
     def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key, or with `prefix` atomically all keys that start with it.
 
@@ -523,11 +557,12 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment.
+            since: Return only the changes after this moment. Of those up to the last compaction, only the last put of
+                each key that still existed is retained.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If `since` is compacted or in the future, or a compaction overtakes the iteration.
+            OutOfRange: If `since` is in the future, or a compaction overtakes the iteration.
         """
         return iterate_inline(self._inner.history(key, prefix=prefix, since=since, timeout=timeout))
 
@@ -557,37 +592,41 @@ class Client(Blocking[AsyncClient[V]]):
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is compacted or in the future. The message names the available span.
+            OutOfRange: If a moment is in the future, or its values have been compacted, as for `rollback`.
         """
         return run_inline(partial(self._inner.diff, key, since, until, prefix=prefix, timeout=timeout))
 
     def rollback(
         self,
         key: Text,
-        to: Moment,
+        to: Moment | None = None,
         *,
         prefix: bool = False,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
+        atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Rollback:
+    ) -> Plan:
         """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
-        The rollback is a new write, so watchers see it and it can be rolled back too.
+        The rollback is a new write, so watchers see it and it can be rolled back too. A value that `history` lists
+        can be restored even if its revision has been compacted; for a prefix, see `Plan.gap`.
 
         Args:
-            to: The moment whose values to restore.
+            to: The moment whose values to restore; by default, the one before the last change of a key without a lease.
             prefix: Include all keys that start with `key`.
             dry_run: Write nothing, but let the server check the size and the permissions.
             unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
+            atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
+                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is compacted or in the future. The message names the available span. Also if
-                `to` is a time before the cluster's first write; to delete the keys, pass revision 1.
-            RollbackConflict: If the keys changed after `unchanged_since`, or during the call.
-            RollbackTooLarge: If the writes do not fit in one transaction.
-            UnknownOutcome: If the rollback may or may not have been applied.
+            OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
+                the cluster's first write; to delete the keys, pass revision 1.
+            PlanConflict: If the keys changed after `unchanged_since`, or during the call.
+            PlanTooLarge: If the writes do not fit in one transaction.
+            UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
         """
         return run_inline(
             partial(
@@ -597,6 +636,7 @@ class Client(Blocking[AsyncClient[V]]):
                 prefix=prefix,
                 dry_run=dry_run,
                 unchanged_since=unchanged_since,
+                atomic=atomic,
                 timeout=timeout,
             )
         )

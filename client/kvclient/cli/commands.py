@@ -68,10 +68,10 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
     sections={
         "Keys": "put get ls edit del watch exec incr cas txn",
         "Locks and leases": "lock elect group lease",
-        "History": "history diff rollback",
+        "Files and history": "import export history diff rollback",
         "Cluster": "status member move-leader finalize-upgrade",
         "Access control": "auth user role",
-        "Maintenance": "export import usage compaction alarm hashkv callers bench",
+        "Maintenance": "usage compaction alarm hashkv callers bench",
     },
     no_args_is_help=False,  # report a missing command like any other usage error
     context_settings={"help_option_names": ["-h", "--help"]},

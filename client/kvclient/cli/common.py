@@ -246,6 +246,11 @@ def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
         raise click.UsageError("the prefix is empty, so it matches every key; if you mean that, add --all")
 
 
+def to_folder(prefix: bytes) -> bytes:
+    """Add "/" to a prefix that ends with a letter or digit, so that `app` does not cover `app2/`."""
+    return prefix + b"/" if os.fsdecode(prefix)[-1:].isalnum() else prefix
+
+
 def check_key(key: bytes, *, prefix: bool) -> None:
     """Raise a usage error if KEY is empty without `--prefix`."""
     if not key and not prefix:

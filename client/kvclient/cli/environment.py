@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 import click
 
 from kvclient.blocking.client import Client
-from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, preview, print_error
+from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, preview, print_error, to_folder
 from kvclient.model.results import KeyValue
 
 # These choose the code that a program loads. Permission to write its settings should not include that.
@@ -52,7 +52,7 @@ def exec_(settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes
     if not all(prefix):
         raise click.UsageError("--prefix is empty, which would pass every key; name a folder such as app/")
     check_command(command)
-    folders = [each + b"/" if os.fsdecode(each)[-1].isalnum() else each for each in prefix]
+    folders = [to_folder(each) for each in prefix]
     with settings.connect() as client:
         variables = _read_variables(client, folders)
     try:

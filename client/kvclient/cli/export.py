@@ -1,204 +1,323 @@
-"""`kv-client export` and `kv-client import`: copy keys to and from JSON Lines."""
+"""`kv-client export` and `kv-client import`: copy keys to and from files."""
 
-import base64
-import json
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager
-from typing import Any, BinaryIO, Final, Self, cast
+import shutil
+import sys
+import tempfile
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import IO, Final
 
 import click
 
-from kvclient._connection.calls import TXN_OPERATIONS_MAX
 from kvclient.api.history import Moment
+from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
-from kvclient.cli.common import BYTES, Settings, preview, print_error, revision_option
-from kvclient.cli.render import progress_bars
-from kvclient.model.keys import to_bytes
-from kvclient.model.results import KeyValue
-from kvclient.model.transaction import Compare, Put
+from kvclient.cli import denials, formats, plans, render
+from kvclient.cli.common import (
+    ALL_OPTION,
+    BYTES,
+    ExitCode,
+    Settings,
+    check_prefix,
+    fail,
+    preview,
+    print_error,
+    revision_option,
+    to_folder,
+)
+from kvclient.cli.processes import interrupt_on_termination
+from kvclient.errors import KvError
 
-TXN_BYTES_MAX: Final = 1 << 20
-_NAMED_KEYS_MAX: Final = 10
-
-
-class LineError(ValueError):
-    """An input line is malformed. The message includes its line number."""
-
-
-class _TemporaryKeys:
-    """Counts the keys that a command leaves out, and reports them at the end of its `with` block."""
-
-    def __init__(self) -> None:
-        self._count = 0
-        self._names: list[str] = []
-
-    def add(self, key: bytes) -> None:
-        self._count += 1
-        if len(self._names) < _NAMED_KEYS_MAX:
-            self._names.append(preview(key))
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        if self._count:
-            keys = "1 temporary key, which has" if self._count == 1 else f"{self._count} temporary keys, which have"
-            more = f" and {self._count - len(self._names)} more" if self._count > len(self._names) else ""
-            print_error(f"left out {keys} a TTL or a lease: {', '.join(self._names)}{more}")
+_SPOOL_MEMORY_BYTES: Final = 16 << 20
 
 
 @click.command()
 @click.argument("prefix", type=BYTES, default="")
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True), default="-")
+@click.option(
+    "--format", "file_format", type=click.Choice(formats.WRITABLE), help="[default: by FILE's name, or jsonl]"
+)
 @revision_option("Revision to export; 0 for the latest.")
 @click.pass_obj
-def export(settings: Settings, prefix: bytes, file: str, *, rev: Moment) -> None:
-    """Export the keys under PREFIX as JSON Lines.
+def export(settings: Settings, prefix: bytes, file: str, *, file_format: str | None, rev: Moment) -> None:
+    """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
-    Reads at a single revision and writes to FILE or standard output, one line per key, such as
-    {"key": "user/1", "value": "Ada"}. Data that is not valid UTF-8 is written as "key_base64" or "value_base64".
-    Only its owner can read FILE; a redirection leaves that to the shell.
+    Reads at a single revision and writes to FILE or standard output. FILE is replaced only by a complete export, and
+    only its owner can read it. If there are no keys, an existing FILE stays, and the exit code is 1.
+
+    YAML and JSON hold text, nested at each "/" and without PREFIX, which is a folder: app means app/. JSON Lines holds
+    any amount of any data, with one whole key per line, such as {"key": "user/1", "value": "Ada"}. What is not valid
+    UTF-8 is written as "key_base64" or "value_base64".
 
     Temporary keys, which have a TTL or a lease or belong to a lock, election or group, would become permanent. They
     are left out, and named on standard error.
 
     \b
     Examples:
+      kv-client export app/ app.yaml
+      kv-client export app/ --format json --rev 15m
       kv-client export > everything.jsonl
-      kv-client export user/ users.jsonl
     """
-    client = settings.connect()
-    revision = rev if isinstance(rev, int) else client.revision_at(rev)
+    if not file:
+        raise click.UsageError("FILE is empty; for standard output, leave it out")
+    file_format = file_format or formats.format_of(file)
+    if file_format not in formats.WRITABLE:
+        raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
+    if file_format != "jsonl":
+        prefix = to_folder(prefix)
+    with (
+        interrupt_on_termination(),
+        _open_output(file) as output,
+        closing(_read_permanent_keys(settings.connect(), prefix, rev)) as pairs,
+    ):
+        if file_format == "jsonl":
+            count = _write_lines(pairs, output)
+        else:
+            values = dict(pairs)
+            count = len(values)
+            try:
+                output.write(formats.write_tree(values, file_format, prefix))
+            except formats.FormatError as error:
+                fail(ExitCode.FAILED, str(error))
+        output.flush()
+        if not count and file != "-" and os.path.isfile(file) and os.path.getsize(file) > output.tell():
+            fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
+    if prefix and not count:  # the user may have passed a file name as PREFIX
+        print_error(f"no key to export begins with {preview(prefix)}")
+
+
+def _read_permanent_keys(client: Client, prefix: bytes, moment: Moment) -> Generator[tuple[bytes, bytes], None, None]:
+    revision = moment if isinstance(moment, int) else client.revision_at(moment)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
-    with _TemporaryKeys() as left_out, _open_output(file) as output, progress_bars() as progress:
+    with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
         task = progress.add_task("export", total=summary.count, note="")  # no text after the bar
         for kv in client.scan(prefix, revision=revision or summary.revision):
             if kv.lease:
                 left_out.add(kv.key)
             else:
-                output.write(encode_line(kv))
+                yield kv.key, kv.value
             progress.advance(task)
-        output.flush()
-    if prefix and not summary.count:
-        print_error(f"no key begins with {preview(prefix)}")  # the user may have passed a file name as PREFIX
+
+
+def _write_lines(pairs: Iterator[tuple[bytes, bytes]], output: IO[bytes]) -> int:
+    """Write JSON Lines and return their number."""
+    count = 0
+    try:
+        for key, value in pairs:
+            output.write(formats.encode_line(key, value))
+            count += 1
+    except (KvError, KeyboardInterrupt):
+        if count:  # what went into a pipe cannot be taken back, so make it unfit for `import`
+            output.write(formats.INCOMPLETE_LINE)
+            output.flush()
+        raise
+    return count
 
 
 @click.command(name="import")
 @click.argument("file", type=click.Path(), default="-")
+@click.option("--prefix", type=BYTES, metavar="FOLDER", help="The folder of the keys; app means app/.")
+@click.option(
+    "--format", "file_format", type=click.Choice(formats.READABLE), help="[default: by FILE's name, or jsonl]"
+)
+@click.option("--prune", is_flag=True, help="Delete the keys under FOLDER that FILE lacks. Asks first.")
+@plans.YES_OPTION
+@plans.DRY_RUN_OPTION
+@plans.IN_STEPS_OPTION
+@ALL_OPTION
 @click.pass_obj
-def import_(settings: Settings, file: str) -> None:
-    """Import exported keys from FILE or standard input.
+def import_(
+    settings: Settings,
+    file: str,
+    *,
+    prefix: bytes | None,
+    file_format: str | None,
+    prune: bool,
+    yes: bool,
+    dry_run: bool,
+    in_steps: bool,
+    allows_all: bool,
+) -> None:
+    """Import keys from YAML, JSON, TOML, .env or JSON Lines.
 
-    Overwrites keys that already exist and prints the number imported. A key that now has a TTL or a lease is left
-    alone, and named on standard error; finding that out needs permission to read. The import is not atomic: after a
-    failure some keys may have been written, whatever the exit code. It is safe to run again.
+    Reads FILE or standard input, shows the changes, and writes them in one transaction. Keys that have the right value,
+    a TTL or a lease are left alone. Nested names are joined by "/"; a scalar is stored as it is written, and a list as
+    JSON. Exits with 1 if you decline, with 2 if FILE is malformed, with 3 if the keys changed meanwhile or the
+    transaction would be too large, and with 4 if only some steps were written.
+
+    JSON Lines has whole keys, which must be under FOLDER, and a key's last line counts. Without --prune it may have any
+    size: it is written in steps of a few thousand keys, and shown only with --dry-run.
 
     \b
     Examples:
-      kv-client import users.jsonl
+      kv-client import app.yaml --prefix app/ --prune --dry-run
+      kv-client import app.yaml --prefix app/ --prune --yes
+      kv-client import .env --prefix app/
       kv-client --endpoints old:2379 export user/ |
         kv-client --endpoints new:2379 import
     """
-    count = 0
-    client = settings.connect()
-    with _TemporaryKeys() as left_out, _open_input(file) as lines, progress_bars() as progress:
-        task = progress.add_task("import", total=_file_size(lines), note="")
+    if not file:
+        raise click.UsageError("FILE is empty; for standard input, leave it out")
+    if prune and prefix is None:
+        raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
+    if prefix is not None:
+        check_prefix(prefix, allows_all=allows_all)
+    folder = to_folder(prefix or b"")
+    name = "standard input" if file == "-" else file
+    values: dict[bytes, bytes] = {}
+    try:
+        source = click.get_current_context().with_resource(_open_input(file))
+        file_format = file_format or formats.format_of(file, first_line=source.readline())
+        source.seek(0)
+        is_streamed = file_format == "jsonl" and not prune
+        if is_streamed:
+            count = sum(1 for _ in formats.parse_lines(source, folder))  # finds any error before the first write
+        else:
+            values = formats.read_all(source, file_format, folder)
+            count = len(values)
+    except OSError as error:
+        raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
+    except formats.FormatError as error:
+        fail(ExitCode.USAGE, f"{name}: {error}")
+    if not count and prune:
+        fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
+    if not count:
+        print_error(f"{name} has no keys, so nothing was written")
+    elif is_streamed:
+        _import_stream(settings, source, count, dry_run=dry_run)
+    else:
+        _import_at_once(settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, in_steps=in_steps)
+
+
+def _import_at_once(
+    settings: Settings,
+    values: dict[bytes, bytes],
+    folder: bytes,
+    *,
+    prune: bool,
+    yes: bool,
+    dry_run: bool,
+    in_steps: bool,
+) -> None:
+    if not folder and not prune:
+        denials.note_keys((key, False) for key in values)
+    put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
+    plan = put(dry_run=True)
+    deleted = sum(item.new is None for item in plan.differences)
+    question = f"Import, and delete {plans.count_keys(deleted)}?" if deleted and not yes else None
+    plan = plans.show_and_commit(plan, put, question=question, dry_run=dry_run, output=settings.output)
+    tally = _Tally(folder or None)
+    tally.add(plan)
+    tally.report(settings.output, in_steps=in_steps)
+
+
+def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool) -> None:
+    """Import `count` JSON Lines with one plan for each step, so that the memory does not grow with their number."""
+    client, tally = settings.connect(), _Tally()
+    source.seek(0)
+    with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
+        task = progress.add_task("import", total=count, note="")
+        if dry_run or settings.output == "json":
+            progress.live.stop()  # it would divert standard output to the terminal
         try:
-            for puts in batch_puts(parse_lines(lines)):
-                count += _put_unless_temporary(client, puts, left_out)
-                if progress.tasks[task].total is not None:
-                    progress.update(task, completed=lines.tell(), note=f"{count} keys")
-        except LineError as error:
-            raise click.UsageError(f"{error}; {count} keys were already imported") from None
-    click.echo(count)
+            for step in split_into_steps(formats.parse_lines(source, b""), lambda pair: pair):
+                denials.note_keys((key, False) for key, _ in step)
+                plan = client.put_many(dict(step), dry_run=dry_run, atomic=False)
+                if settings.output == "json":
+                    render.print_json(plans.plan_json(plan))
+                elif dry_run:
+                    plans.print_differences(plan.differences)
+                tally.add(plan)
+                left_out.add(*plan.leased_keys)
+                progress.advance(task, len(step))
+        except (KvError, formats.FormatError) as error:  # the file may have changed since its check
+            if not tally.revision:
+                raise
+            text = f"{error}; stopped after changing at least {plans.count_keys(tally.count)}, so import again"
+            fail(ExitCode.UNKNOWN_OUTCOME, f"{text}, or to undo: {tally.undo_command(in_steps=True)}")
+    tally.report(settings.output, in_steps=tally.revision > tally.base_revision + 1)
 
 
-def _put_unless_temporary(client: Client, puts: list[Put], left_out: _TemporaryKeys) -> int:
-    """Write the keys that have no lease, which a put would detach, and return their number."""
-    if client.txn().when(*(Compare.lease(put.key) == 0 for put in puts)).then(*puts).commit():
-        return len(puts)
-    if len(puts) == 1:
-        left_out.add(to_bytes(puts[0].key))
-        return 0
-    middle = len(puts) // 2
-    return sum(_put_unless_temporary(client, half, left_out) for half in (puts[:middle], puts[middle:]))
+@dataclass(slots=True)
+class _Tally:
+    """What the plans of an import have changed so far."""
+
+    folder: bytes | None = None  # holds all changed keys
+    count: int = 0
+    base_revision: int = 0
+    revision: int = 0
+
+    def add(self, plan: Plan) -> None:
+        self.count += len(plan.differences)
+        if plan.revision is None:
+            return
+        self.base_revision = self.base_revision or plan.base_revision
+        self.revision = plan.revision
+        first, last = plan.differences[0].key, plan.differences[-1].key
+        shared = os.path.commonprefix([first, last, first if self.folder is None else self.folder]) or b""  # noqa: RUF071
+        if shared != self.folder:
+            self.folder = shared[: shared.rfind(b"/") + 1] or shared
+
+    def undo_command(self, *, in_steps: bool) -> str:
+        return plans.undo_command(self.folder or b"", self.base_revision, prefix=True, in_steps=in_steps)
+
+    def report(self, output: str | None, *, in_steps: bool) -> None:
+        if output == "json":
+            return
+        if self.revision:
+            when = f"{'in' if self.revision == self.base_revision + 1 else 'by'} revision {self.revision}"
+            click.echo(
+                f"changed {plans.count_keys(self.count)} {when}; to undo: {self.undo_command(in_steps=in_steps)}"
+            )
+        elif not self.count:
+            click.echo("nothing to change")
 
 
-def encode_line(kv: KeyValue) -> bytes:
-    """Encode a key and its value as one line of JSON."""
-    document = dict((_encode_field("key", kv.key), _encode_field("value", kv.value)))
-    return json.dumps(document, ensure_ascii=False).encode() + b"\n"
+@contextmanager
+def _open_input(path: str) -> Iterator[IO[bytes]]:
+    """Open a file so that it can be read twice. A pipe is copied, if need be to a temporary file."""
+    if path == "-" and sys.stdin is None:
+        raise click.UsageError("standard input is closed")
+    with click.open_file(path, "rb") as source:
+        if source.seekable() and source.tell() == 0:
+            yield source
+            return
+        with tempfile.SpooledTemporaryFile(_SPOOL_MEMORY_BYTES) as copy:
+            shutil.copyfileobj(source, copy)
+            copy.seek(0)
+            yield copy
 
 
-def parse_lines(lines: Iterable[bytes]) -> Iterator[Put]:
-    """Yield a `Put` for each non-blank line, raising `LineError` for a malformed one."""
-    for line_number, line in enumerate(lines, start=1):
-        if line.strip():
-            try:
-                document = json.loads(line)
-                yield Put(_decode_field(document, "key"), _decode_field(document, "value"))
-            except (ValueError, TypeError) as error:
-                raise LineError(f"line {line_number}: {error}") from None
-
-
-def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:
-    """Group puts into transactions that stay within the server's limits and contain no key twice."""
-    batch: dict[bytes, Put] = {}
-    batch_bytes = 0
-    for put in puts:
-        key = to_bytes(put.key)
-        put_bytes = 2 * len(put.key) + len(put.value)  # the key is also compared
-        if batch and (key in batch or len(batch) == TXN_OPERATIONS_MAX or batch_bytes + put_bytes > TXN_BYTES_MAX):
-            yield list(batch.values())
-            batch, batch_bytes = {}, 0
-        batch[key] = put
-        batch_bytes += put_bytes
-    if batch:
-        yield list(batch.values())
-
-
-def _encode_field(name: str, raw: bytes) -> tuple[str, str]:
+@contextmanager
+def _open_output(path: str) -> Iterator[IO[bytes]]:
+    """Open standard output, a device or a pipe, or else a file that takes the place of `path` if the block succeeds."""
+    if path in ("-", "/dev/stdout"):
+        yield click.open_file("-", "wb")
+        return
+    is_stream = path.startswith("/dev/fd/") or (os.path.exists(path) and not os.path.isfile(path))
     try:
-        return name, raw.decode()
-    except UnicodeDecodeError:
-        return f"{name}_base64", base64.b64encode(raw).decode()
-
-
-def _decode_field(document: Any, name: str) -> bytes:
-    if not isinstance(document, dict):
-        raise TypeError('expected an object such as {"key": "a", "value": "b"}')
-    if isinstance(text := document.get(name), str):
-        return text.encode()
-    if isinstance(text := document.get(f"{name}_base64"), str):
-        return base64.b64decode(text, validate=True)
-    raise ValueError(f'missing string field "{name}" or "{name}_base64"')
-
-
-def _open_input(path: str) -> AbstractContextManager[BinaryIO]:
-    try:
-        return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "rb"))
+        with open(path, "wb") if is_stream else _replacing(Path(os.path.realpath(path))) as output:
+            yield output
     except OSError as error:
-        raise click.UsageError(f"cannot read {path}: {error.strerror}") from None
+        fail(ExitCode.FAILED, f"cannot write {path}: {error.strerror}")
 
 
-def _open_output(path: str) -> AbstractContextManager[BinaryIO]:
-    def open_private(name: str, flags: int) -> int:
-        if os.path.isfile(name):
-            os.chmod(name, 0o600)  # an existing file would keep its mode
-        return os.open(name, flags, 0o600)
-
-    if path == "-":
-        return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "wb"))
+@contextmanager
+def _replacing(path: Path) -> Iterator[IO[bytes]]:
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".kv-export-")  # only its owner can read it
     try:
-        return open(path, "wb", opener=open_private)
-    except OSError as error:
-        raise click.UsageError(f"cannot write {path}: {error.strerror}") from None
-
-
-def _file_size(file: BinaryIO) -> int | None:
-    """Return the size in bytes, or None for a pipe."""
-    try:
-        return os.fstat(file.fileno()).st_size if file.seekable() else None
-    except OSError:
-        return None
+        with open(descriptor, "wb") as output:
+            if sys.platform != "win32":
+                with suppress(OSError):  # root may be replacing the file of a service
+                    earlier = path.stat()
+                    os.fchown(descriptor, earlier.st_uid, earlier.st_gid)
+            yield output
+            output.flush()
+            os.fsync(descriptor)
+        os.replace(temporary, path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)

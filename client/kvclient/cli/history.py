@@ -1,30 +1,25 @@
 """The `kv-client` commands that look back and undo: history, diff and rollback."""
 
-import base64
-import difflib
-import json
-import sys
-from collections.abc import Iterable
-from typing import Any
+from functools import partial
 
 import click
 
-from kvclient.api.history import Difference, Moment, Rollback, format_time, parse_moment
-from kvclient.cli import render
+from kvclient.api.history import Moment, format_time, parse_moment
+from kvclient.cli import plans, render
 from kvclient.cli.common import (
+    ALL_OPTION,
     BYTES,
     PREFIX_OPTION,
     ExitCode,
     Settings,
     check_key,
+    check_prefix,
     fail,
     preview,
+    print_error,
 )
+from kvclient.errors import Compacted
 from kvclient.model.keys import to_printable
-from kvclient.model.results import KeyValue
-
-_COLORS = {"+": "green", "-": "red", "@": "cyan"}
-_MATCHED_LINES_MAX = 5000  # difflib takes quadratic time
 
 
 @click.command()
@@ -46,12 +41,18 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
       kv-client -o table history --prefix app/ --since 2h
     """
     check_key(key, prefix=prefix)
+    client = settings.connect()
+    if since is not None:
+        try:
+            client.revision_at(since)
+        except Compacted as error:
+            print_error(f"warning: {error.message}; before that, only the last value of each key is retained")
     rows, is_empty = [], True
-    for event in settings.connect().history(key, prefix=prefix, since=since):
+    for event in client.history(key, prefix=prefix, since=since):
         is_empty = False
         time = event.time and format_time(event.time)
         if settings.output == "json":
-            click.echo(json.dumps({**render.event_json(event), "time": time, "author": event.author}))
+            render.print_json({**render.event_json(event), "time": time, "author": event.author})
             continue
         row = [str(event.revision), time or "-", to_printable(event.author.encode()) or "-"]
         row += [render.event_type(event), to_printable(event.key), to_printable(event.value or b"")]
@@ -84,90 +85,59 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
     check_key(key, prefix=prefix)
     result = settings.connect().diff(key, since, until, prefix=prefix)
     if settings.output == "json":
-        click.echo(json.dumps({"since": result.since, "until": result.until, "differences": _to_json(result)}))
+        render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:
-        _print_differences(result)
+        plans.print_differences(result)
+    plans.warn_of_gap(result.gap)
 
 
 @click.command()
 @click.argument("key", type=BYTES)
 @PREFIX_OPTION
-@click.option("--to", type=parse_moment, required=True, metavar="MOMENT", help="The moment whose values to restore.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--dry-run", is_flag=True, help="Show the changes and check that they are allowed, but write nothing.")
+@click.option("--to", type=parse_moment, metavar="MOMENT", help="The moment whose values to restore.")
+@plans.YES_OPTION
+@plans.DRY_RUN_OPTION
+@plans.IN_STEPS_OPTION
+@ALL_OPTION
 @click.pass_obj
-def rollback(settings: Settings, key: bytes, *, prefix: bool, to: Moment, yes: bool, dry_run: bool) -> None:
-    """Restore KEY to its value at an earlier moment.
+def rollback(
+    settings: Settings,
+    key: bytes,
+    *,
+    prefix: bool,
+    to: Moment | None,
+    yes: bool,
+    dry_run: bool,
+    in_steps: bool,
+    allows_all: bool,
+) -> None:
+    """Undo the last change of KEY, or restore an earlier value.
 
-    Shows the changes and asks, then writes them in one transaction. Keys with a lease are left alone. Exits with 1 if
-    you decline, and with 3 if the keys changed meanwhile or the transaction would be too large.
+    Shows the changes and asks, then writes them in one transaction. Keys with a TTL or a lease are left alone, and
+    their changes do not count as the last. A rollback does count, so a second one without --to undoes the first.
+
+    Exits with 1 if you decline, with 3 if the keys changed meanwhile or the transaction would be too large, and with 4
+    if only some steps were written.
 
     A MOMENT is a revision, an ISO 8601 time, or a duration ago.
 
     \b
     Examples:
+      kv-client rollback --prefix app/
       kv-client rollback app/limit --to 15m
       kv-client -o json rollback --prefix app/ --to 17 --dry-run
     """
     check_key(key, prefix=prefix)
-    is_json = settings.output == "json"
-    if is_json and not (yes or dry_run):
-        raise click.UsageError("with JSON output, pass --yes or --dry-run")
-    client = settings.connect()
-    plan = client.rollback(key, to, prefix=prefix, dry_run=True)
-    if not is_json:
-        _print_differences(plan.differences)
-        for leased in plan.leased_keys:
-            click.echo(f"left alone because of its lease: {to_printable(leased)}")
-    if plan.differences and not dry_run:
-        if not yes and not _confirm(f"Roll back {len(plan.differences)} key(s) to revision {plan.to}?"):
-            fail(ExitCode.NEGATIVE_RESULT, "nothing was rolled back; answer y, or pass --yes")
-        plan = client.rollback(key, plan.to, prefix=prefix, unchanged_since=plan.base_revision)
-    _print_outcome(plan, is_json=is_json, prefix=prefix)
-
-
-def _confirm(question: str) -> bool:
-    """Ask on stderr. Unlike `click.confirm`, take the end of the input as a no rather than as an interrupt."""
-    click.echo(f"{question} [y/N] ", nl=False, err=True)
-    return sys.stdin is not None and sys.stdin.readline().strip().lower() in {"y", "yes"}
-
-
-def _print_outcome(plan: Rollback, *, is_json: bool, prefix: bool) -> None:
-    if is_json:
-        revisions = {"to": plan.to, "base_revision": plan.base_revision, "revision": plan.revision}
-        leased_keys = [base64.b64encode(key).decode() for key in plan.leased_keys]
-        click.echo(json.dumps({**revisions, "differences": _to_json(plan.differences), "leased_keys": leased_keys}))
-    elif plan.revision is not None:
-        click.echo(f"rolled back in revision {plan.revision}; to undo, roll back to {plan.base_revision}")
+    check_prefix(key, allows_all=allows_all)
+    roll_back = partial(settings.connect().rollback, key, prefix=prefix, atomic=not in_steps)
+    plan = roll_back(to, dry_run=True)
+    question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))} to revision {plan.to}?"
+    commit = partial(roll_back, plan.to)
+    plan = plans.show_and_commit(plan, commit, question=question, dry_run=dry_run, output=settings.output)
+    if settings.output == "json":
+        return
+    if plan.revision is not None:
+        undo = plans.undo_command(key, plan.base_revision, prefix=prefix, in_steps=in_steps)
+        click.echo(f"rolled back in revision {plan.revision}; to undo: {undo}")
     elif not plan.differences:
         click.echo("nothing to roll back" + ("" if prefix else "; for all keys that start with KEY, add --prefix"))
-
-
-def _to_json(differences: Iterable[Difference]) -> list[dict[str, Any]]:
-    return [
-        {
-            "key": base64.b64encode(item.key).decode(),
-            "old": item.old and render.kv_json(item.old),
-            "new": item.new and render.kv_json(item.new),
-        }
-        for item in differences
-    ]
-
-
-def _print_differences(differences: Iterable[Difference]) -> None:
-    for item in differences:
-        for sign, kv in (("---", item.old), ("+++", item.new)):
-            state = "absent" if kv is None else f"revision {kv.mod_revision}"
-            click.secho(f"{sign} {to_printable(item.key)} ({state})", bold=True)
-        old, new = _lines(item.old), _lines(item.new)
-        if max(len(old), len(new)) > _MATCHED_LINES_MAX:
-            lines = [*(b"-" + line for line in old), *(b"+" + line for line in new)]
-        else:
-            lines = list(difflib.diff_bytes(difflib.unified_diff, old, new, lineterm=b""))[2:]  # without file names
-        for line in map(to_printable, lines):
-            if not line.startswith("@") or max(len(old), len(new)) > 1:
-                click.secho(line, fg=_COLORS.get(line[0]))
-
-
-def _lines(kv: KeyValue | None) -> list[bytes]:
-    return [] if kv is None else kv.value.split(b"\n")

@@ -1,16 +1,19 @@
 """`history`, `diff` and `rollback`, against kvstore and etcd."""
 
 import json
+import random
 import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from kvclient import JSON, AsyncClient, Client, Compacted, PermissionDenied, Put
+from kvclient import JSON, AsyncClient, Client, Compacted, Delete, PermissionDenied, Put
 from kvclient._connection import calls
-from kvclient.api.history import History, format_time, parse_moment
-from kvclient.errors import FutureRevision, OutOfRange, RollbackConflict, RollbackTooLarge
+from kvclient.api.history import format_time, parse_moment
+from kvclient.api.plan import Planner
+from kvclient.errors import FutureRevision, OutOfRange, PlanConflict
 
 from tests.client.cli.runner import CliRunner
+from tests.seeds import seeds
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
@@ -42,7 +45,7 @@ def test_history_starts_with_what_compaction_kept_and_errors_name_the_span(clien
     client.maintenance.compact(5)
     assert changes(client.history("", prefix=True)) == [(3, b"k", b"2"), (5, b"j", b"4"), (6, b"k", b"5")]
     with pytest.raises(Compacted, match="revision 4 has been compacted; revisions 5 to 6 are available"):
-        client.rollback("k", 4)
+        client.rollback("j", 4)
     with pytest.raises(FutureRevision, match="revision 7 is in the future; revisions 5 to 6 are available"):
         client.diff("k", 7)
     with pytest.raises(ValueError, match="start at 1"):
@@ -77,25 +80,20 @@ def test_rollback_is_one_write_that_spares_leased_keys_and_can_be_undone(client)
 
 
 @pytest.mark.slow
-def test_rollback_writes_nothing_if_the_prefix_changed_after_the_preview(client, monkeypatch):
+def test_rollback_writes_nothing_if_the_prefix_changed_after_the_preview(client):
     def assert_conflict(method, *arguments, **options):
         client.put("a/same", "1")
         good = client.put("a/changed", "1").revision
         base = client.put("a/changed", "2").revision
         getattr(client, method)(*arguments, **options)
         before = contents(client)
-        with pytest.raises(RollbackConflict, match=f"changed after revision {base}"):
+        with pytest.raises(PlanConflict, match=f"changed after revision {base}"):
             client.rollback("a/", good, prefix=True, unchanged_since=base)
         assert contents(client) == before
 
     assert_conflict("put", "a/same", "2")
     assert_conflict("put", "a/new", "2")
     assert_conflict("delete", "a/same")
-
-    async def count_before_the_delete(_self, _revision):
-        return 0
-
-    monkeypatch.setattr(History, "_count", count_before_the_delete)
     assert_conflict("delete", "a/changed")
     assert_conflict("put", "a/changed", "3", lease=client.grant_lease(600))
 
@@ -110,7 +108,7 @@ def test_diff_and_rollback_take_an_exact_key_unless_told_otherwise(client):
 
 
 def test_leased_keys_may_change_at_any_moment_of_a_rollback(client, endpoint, monkeypatch):
-    lease, commit = client.grant_lease(600), History._commit
+    lease, commit = client.grant_lease(600), Planner._send
     for key in ("a/beats", "a/ends", "a/was-leased"):
         client.put(key, "1", lease=lease)
     good = client.put("a/k", "good").revision
@@ -120,26 +118,86 @@ def test_leased_keys_may_change_at_any_moment_of_a_rollback(client, endpoint, mo
     client.put("a/new", "1", lease=lease)
     client.delete("a/ends")
 
-    async def beat_and_commit(history, plan, **options):
+    async def beat_and_commit(*arguments):
         async with AsyncClient(endpoint, timeout=WAIT_S) as other:
             await other.put("a/beats", "2", lease=lease)
-        return await commit(history, plan, **options)
+        return await commit(*arguments)
 
-    monkeypatch.setattr(History, "_commit", beat_and_commit)
+    monkeypatch.setattr(Planner, "_send", beat_and_commit)
     client.rollback("a/", good, prefix=True, unchanged_since=base)
     assert contents(client) == {b"a/beats": b"2", b"a/k": b"good", b"a/new": b"1", b"a/was-leased": b"3"}
 
 
+def write_at_random(client, rng, count):
+    """Put, rewrite and delete keys, among temporary and unrelated ones. Yield the permanent keys by revision."""
+    lease, state = client.grant_lease(600), {}
+    states = {1: {}}
+    for _ in range(count):
+        txn = client.txn()
+        for key in rng.sample([b"a/1", b"a/2", b"a/3", b"a/4", b"a/temporary", b"b"], rng.randint(1, 2)):
+            value = rng.choice([None, b"", b"x", b"y"])
+            txn.then(Delete(key) if value is None else Put(key, value, lease if key == b"a/temporary" else None))
+            if key[-1:].isdigit():
+                state[key] = value
+        states[txn.commit().revision] = {key: value for key, value in state.items() if value is not None}
+        yield states
+
+
+def after(plan, state):
+    changed = state | {item.key: item.new and item.new.value for item in plan.differences}
+    return {key: value for key, value in changed.items() if value is not None}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 900_000)])
-def test_rollback_that_cannot_be_atomic_is_refused(client, count, size):
-    for number in range(count):
-        good = client.put(f"a/{number}", b"x" * size).revision
-    client.delete("a/", prefix=True)
-    for dry_run in (True, False):
-        with pytest.raises(RollbackTooLarge, match=f"rollback of {count} keys"):
-            client.rollback("a/", good, prefix=True, dry_run=dry_run)
-    assert not contents(client)
+@pytest.mark.parametrize("seed", seeds([1, 2], "parity"))
+def test_rollback_without_a_moment_undoes_the_last_change(client, seed):
+    for states in write_at_random(client, random.Random(seed), 25):
+        now = states[max(states)]
+        previous = next((state for state in reversed(states.values()) if state != now), now)
+        assert after(client.rollback("a/", prefix=True, dry_run=True), now) == previous
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds([1, 2, 3], "parity"))
+def test_what_history_lists_can_be_restored_and_nothing_is_guessed_silently(client, seed):
+    *_, states = write_at_random(client, random.Random(seed), 14)
+    now = states[max(states)]
+    for compacted in list(states)[1::3]:
+        client.maintenance.compact(compacted)
+        listed = list(client.history("a/", prefix=True))
+        for change in (change for change in listed if change.key != b"a/temporary"):
+            assert (
+                after(client.rollback(change.key, change.revision, dry_run=True), now).get(change.key) == change.value
+            )
+            assert bool(client.diff(change.key, change.revision)) == (now.get(change.key) != change.value)
+        for revision in range(1, compacted):
+            later = [change for change in listed if change.revision > revision]
+            assert list(client.history("a/", prefix=True, since=revision)) == later
+            try:
+                plan = client.rollback("a/", revision, prefix=True, dry_run=True)
+            except Compacted:
+                assert later == listed or later[0].revision <= compacted
+                continue
+            expected = {key: value for key, value in states[revision].items() if key in states[compacted]}
+            assert after(plan, now) == expected | {key: states[compacted][key] for key in plan.gap.created_keys}
+
+
+@pytest.mark.slow
+def test_good_value_from_before_a_compaction_is_found_and_restored(address, monkeypatch):
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=address)
+    with Client(address, timeout=WAIT_S) as client:
+        (good,) = put_apart(client, "good")
+        client.maintenance.compact(client.put("other", "1").revision)
+    assert cli("rollback", "k", "--yes").code == 3, "its creation is too old to be undone"
+    for to in (["--to", "2"], ["--to", format_time(good.time)], [], ["--prefix", "--to", "2"]):
+        cli.ok("put", "k", "bad")
+        assert cli.ok("diff", "k", "--since", "2").endswith(b"-good\n+bad\n")
+        result = cli("rollback", "k", "--yes", *to)
+        assert ("compaction" in result.err, cli.ok("get", "k")) == ("--prefix" in to, b"good\n")
+    assert cli("history", "k", "--since", "1d").out == cli.ok("history", "k")
+    assert b"2" not in [
+        line.split()[0] for line in cli("history", "k", "--since", format_time(good.time)).out.splitlines()
+    ]
 
 
 @pytest.fixture

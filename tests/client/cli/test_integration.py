@@ -1,4 +1,4 @@
-"""The watch, lease, lock, elect, export and import commands of `kv-client`, against a real node."""
+"""The watch, lease, lock and elect commands of `kv-client`, against a real node."""
 
 import json
 import signal
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from kvclient import Client, Put
+from kvclient import Client
 from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
@@ -173,97 +173,3 @@ def test_elect_and_listen(start_cli, client):
 def test_elect_requires_either_value_or_listen(cli):
     for arguments in (["scheduler"], ["--listen", "scheduler", "ada"]):
         assert "elect takes NAME VALUE, or --listen NAME" in error_line(cli("elect", *arguments).err)
-
-
-# export, import
-
-
-def test_export_import_round_trip(cli, client, tmp_path):
-    client.put("user/1", "Ada ☃\n")
-    client.put(b"user/\xff", b"\0\xfe")
-    client.put("elsewhere", "")
-    file = tmp_path / "users.jsonl"
-    cli.ok("export", "user/", str(file))
-    lines = file.read_text()
-    assert lines.splitlines() == [
-        '{"key": "user/1", "value": "Ada ☃\\n"}',
-        '{"key_base64": "dXNlci//", "value_base64": "AP4="}',
-    ]
-    assert cli.ok("export", "user/").decode() == lines
-    assert len(cli.ok("export").splitlines()) == 3
-    before = client.get("user/", prefix=True)
-    client.delete("user/", prefix=True)
-    assert cli.ok("export", "user/", "-", "--rev", str(before.revision)).decode() == lines
-    assert cli.ok("import", str(file)) == b"2\n"
-    assert [(item.key, item.value) for item in client.get("user/", prefix=True)] == [
-        (item.key, item.value) for item in before
-    ]
-
-
-def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, client):
-    app = client.namespace("app/")
-    app.put("data", "1")
-    app.put("session", "1", ttl=600)
-    app.incr("rate", ttl=600)
-    with app.lock("door"), app.group("web").join(member_id="a"), app.election("chief").campaign("me"):
-        exported = cli("export", "app/")
-    assert exported.code == 0
-    for text in "5 temporary keys", "app/session", "app/rate", "app/door/", "app/web/a", "app/chief/":
-        assert text in error_line(exported.err)
-    app.delete("", prefix=True)
-    assert cli.ok("import", stdin=exported.out) == b"1\n"
-    assert [kv.key for kv in app.scan("")] == [b"data"]
-
-
-@pytest.mark.slow
-def test_import_does_not_make_a_temporary_key_permanent(cli, client):
-    keys = [b"k%03d" % number for number in range(200)]
-    temporary = keys[::17]
-    client.txn().then(*(Put(key, "old", ttl=600) for key in temporary)).commit()
-    result = cli("import", stdin=b"".join(b'{"key": "%s", "value": "new"}\n' % key for key in keys))
-    assert (result.code, result.out) == (0, b"188\n")
-    for text in "12 temporary keys", "k017", "2 more":
-        assert text in error_line(result.err)
-    assert [(kv.value, bool(kv.lease)) for kv in client.scan("")] == [
-        (b"old", True) if key in temporary else (b"new", False) for key in keys
-    ]
-
-
-@pytest.mark.parametrize("exists", [False, True])
-def test_exported_file_is_private(cli, tmp_path, exists):
-    file = tmp_path / "keys.jsonl"
-    if exists:
-        file.touch()
-        file.chmod(0o644)
-    cli.ok("export", "", str(file))
-    assert file.stat().st_mode & 0o777 == 0o600
-
-
-def test_export_warns_when_prefix_matches_nothing(cli, client):
-    client.put("a", "1")
-    result = cli("export", "everything.jsonl")
-    assert (result.code, result.out, error_line(result.err)) == (0, b"", "no key begins with everything.jsonl")
-
-
-def test_import_batches_puts_and_last_duplicate_wins(cli, client):
-    lines = b"".join(b'{"key": "k%d", "value": "%d"}\n' % (number % 300, number) for number in range(301))
-    assert cli.ok("import", stdin=lines) == b"301\n"
-    assert client.get("k0").value == b"300"
-    assert client.get("k0").mod_revision < 10, "a few transactions carry all 301 puts"
-
-
-def test_import_reports_malformed_line(cli):
-    for line, reason in (
-        (b"{", "Expecting property name"),
-        (b"[]", "expected an object such as"),
-        (b'{"key": 1}', 'missing string field "key" or "key_base64"'),
-        (b'{"key": "a", "value_base64": "!"}', "Only base64 data"),
-    ):
-        result = cli("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
-        assert result.code == ExitCode.USAGE
-        assert "line 3: " + reason in error_line(result.err)
-
-
-def test_import_of_missing_file(cli):
-    result = cli("import", "/nowhere/at/all")
-    assert (result.code, "No such file" in error_line(result.err)) == (ExitCode.USAGE, True)

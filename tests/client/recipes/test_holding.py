@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from kvclient import KvError, LeaseLost, NotFound
-from kvclient.errors import RollbackConflict
+from kvclient.errors import PlanConflict
 from kvclient.types import KeyValue
 
 from tests.client.cli.runner import CliRunner
@@ -198,7 +198,7 @@ class History:
 
     async def roll_back(self) -> None:
         self.revisions.append((await self.operator.put("data", str(now()))).revision)
-        with suppress(RollbackConflict):
+        with suppress(PlanConflict):
             await self.operator.rollback("", prefix=True, to=self.rng.choice(self.revisions))
 
     async def export_or_import(self) -> None:

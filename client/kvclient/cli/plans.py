@@ -1,0 +1,168 @@
+"""How `kv-client import` and `rollback` change many keys: show the plan, ask, commit it, and say how to undo it."""
+
+import difflib
+import shlex
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Self
+
+import click
+
+from kvclient.api.plan import Difference, HistoryGap, Plan
+from kvclient.cli import render
+from kvclient.cli.common import ExitCode, fail, preview, print_error
+from kvclient.model.keys import to_printable
+from kvclient.model.results import KeyValue
+
+_COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}
+_MATCHED_LINES_MAX: Final = 5000  # difflib takes quadratic time
+_NAMED_KEYS_MAX: Final = 10
+
+YES_OPTION: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+DRY_RUN_OPTION: Final = click.option(
+    "--dry-run", is_flag=True, help="Show the changes and check that they are allowed, but write nothing."
+)
+IN_STEPS_OPTION: Final = click.option(
+    "--in-steps", is_flag=True, help="If the changes do not fit in one transaction, write them in several."
+)
+
+
+class TemporaryKeys:
+    """Counts the keys that a command leaves out, and reports them at the end of its `with` block."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first: list[bytes] = []
+
+    def add(self, *keys: bytes) -> None:
+        """Count keys, and remember the first few."""
+        self._count += len(keys)
+        self._first += keys[: _NAMED_KEYS_MAX - len(self._first)]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._count:
+            keys = "1 temporary key, which has" if self._count == 1 else f"{self._count} temporary keys, which have"
+            print_error(f"left out {keys} a TTL or a lease: {_name_keys(self._first, self._count)}")
+
+
+def show_and_commit(
+    plan: Plan, commit: Callable[..., Plan], *, question: str | None, dry_run: bool, output: str | None
+) -> Plan:
+    """Show the result of a dry run, ask any `question`, and call `commit(unchanged_since=...)`. Return the outcome."""
+    if plan.differences and output != "json":
+        print_differences(plan.differences)
+        click.echo(_summarize(plan))
+    with TemporaryKeys() as left_out:
+        left_out.add(*plan.leased_keys)
+    warn_of_gap(plan.gap)
+    if plan.differences and not dry_run:
+        if question and output == "json":
+            raise click.UsageError("with JSON output, pass --yes or --dry-run")
+        if question and not _confirm(question):
+            fail(ExitCode.NEGATIVE_RESULT, "nothing was written; answer y, or pass --yes")
+        plan = commit(unchanged_since=plan.base_revision)
+    if output == "json":
+        render.print_json(plan_json(plan))
+    return plan
+
+
+def undo_command(key: bytes, revision: int, *, prefix: bool, in_steps: bool) -> str:
+    """Return the shell command that restores a key or prefix to `revision`."""
+    options = ["--to", str(revision)]
+    if not key:
+        options.append("--all")
+    if in_steps:
+        options.append("--in-steps")
+    text = to_printable(key)
+    word = shlex.quote(text) if text.encode() == key else "$'" + "".join(f"\\x{byte:02x}" for byte in key) + "'"
+    arguments = [*options, "--", word] if key.startswith(b"-") else [word, *options]
+    return " ".join(["kv-client rollback --prefix" if prefix else "kv-client rollback", *arguments])
+
+
+def count_keys(count: int) -> str:
+    """Return a phrase such as "1 key" or "2 keys"."""
+    return "1 key" if count == 1 else f"{count} keys"
+
+
+def warn_of_gap(gap: HistoryGap | None) -> None:
+    """Say on stderr what is unknown about a compacted revision."""
+    if gap is None:
+        return
+    text = (
+        f"warning: revision {gap.revision} is read from what compaction kept, "
+        f"so it lacks any key that was deleted by revision {gap.compact_revision}"
+    )
+    if gap.created_keys:
+        names = _name_keys(gap.created_keys[:_NAMED_KEYS_MAX], len(gap.created_keys))
+        text += f", and includes those created by then, which may have existed before: {names}"
+    print_error(text)
+
+
+def plan_json(plan: Plan) -> dict[str, Any]:
+    """Convert a plan to JSON."""
+    return {
+        "to": plan.to,
+        "base_revision": plan.base_revision,
+        "revision": plan.revision,
+        "differences": differences_json(plan.differences),
+        **render.text_list_fields("leased_keys", plan.leased_keys),
+    }
+
+
+def differences_json(differences: Iterable[Difference]) -> list[dict[str, Any]]:
+    """Convert differences to JSON."""
+    return [
+        {
+            **render.text_field("key", item.key),
+            "old": item.old and render.kv_json(item.old),
+            "new": item.new and render.kv_json(item.new),
+        }
+        for item in differences
+    ]
+
+
+def print_differences(differences: Iterable[Difference]) -> None:
+    """Print a unified diff, in color on a terminal."""
+    for item in differences:
+        for sign, kv in (("---", item.old), ("+++", item.new)):
+            click.secho(f"{sign} {to_printable(item.key)} ({_origin(kv)})", bold=True)
+        old, new = _lines(item.old), _lines(item.new)
+        if max(len(old), len(new)) > _MATCHED_LINES_MAX:
+            lines = [*(b"-" + line for line in old), *(b"+" + line for line in new)]
+        else:
+            lines = list(difflib.diff_bytes(difflib.unified_diff, old, new, lineterm=b""))[2:]  # without file names
+        for line in map(to_printable, lines):
+            if not line.startswith("@") or max(len(old), len(new)) > 1:
+                click.secho(line, fg=_COLORS.get(line[0]))
+
+
+def _summarize(plan: Plan) -> str:
+    added = sum(item.old is None for item in plan.differences)
+    deleted = sum(item.new is None for item in plan.differences)
+    changed = len(plan.differences) - added - deleted
+    target = f" back to {plan.to}" if plan.to else ""
+    return f"{added} to add, {changed} to change, {deleted} to delete, from revision {plan.base_revision}{target}"
+
+
+def _name_keys(first: Iterable[bytes], count: int) -> str:
+    names = [preview(key) for key in first]
+    return ", ".join(names) + (f" and {count - len(names)} more" if count > len(names) else "")
+
+
+def _confirm(question: str) -> bool:
+    """Ask on stderr. Unlike `click.confirm`, take the end of the input as a no rather than as an interrupt."""
+    click.echo(f"{question} [y/N] ", nl=False, err=True)
+    return sys.stdin is not None and sys.stdin.readline().strip().lower() in {"y", "yes"}
+
+
+def _origin(kv: KeyValue | None) -> str:
+    if kv is None:
+        return "absent"
+    return f"revision {kv.mod_revision}" if kv.mod_revision else "file"
+
+
+def _lines(kv: KeyValue | None) -> list[bytes]:
+    return [] if kv is None else kv.value.split(b"\n")

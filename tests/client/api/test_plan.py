@@ -1,0 +1,111 @@
+"""The plans of `put_many` and `rollback`, against kvstore and etcd."""
+
+from itertools import product
+
+import pytest
+from kvclient import JSON, AsyncClient
+from kvclient.api.plan import Planner
+from kvclient.errors import PartlyApplied, PlanConflict, PlanTooLarge
+
+from tests.waiting import WAIT_S
+
+pytestmark = pytest.mark.slow
+
+
+def contents(client):
+    return {kv.key.decode(): kv.value.decode() for kv in client.scan("")}
+
+
+@pytest.fixture
+def races(monkeypatch, endpoint):
+    """Return a list of functions. Just before each transaction of a plan, the next one runs with another client."""
+    pending, send = [], Planner._send
+
+    async def race_and_send(*arguments):
+        if pending and (race := pending.pop(0)):
+            async with AsyncClient(endpoint, timeout=WAIT_S) as other:
+                await race(other)
+        return await send(*arguments)
+
+    monkeypatch.setattr(Planner, "_send", race_and_send)
+    return pending
+
+
+@pytest.mark.parametrize("count", [206, 2000, pytest.param(12_000, marks=pytest.mark.release("parity"))])
+def test_many_keys_are_written_and_restored_in_one_revision(client, count):
+    values = {f"app/service-{number}/setting": f"value {number}" for number in range(count)}
+    assert client.put_many(values, prune="app/").revision == 2
+    client.delete("app/", prefix=True)
+    assert client.rollback("app/", prefix=True).revision == 4
+    assert contents(client) == values
+
+
+def test_a_change_of_any_key_at_the_last_moment_stops_the_whole_plan(client, races):
+    old = {f"a/{number:02}": "old" for number in range(70)} | {"a/pruned": "old", "a/same": "same"}
+    new = {f"a/{number:02}": "new" for number in range(70)} | {"a/added": "new", "a/same": "same"}
+    keys = ["a/00", "a/32", "a/69", "a/pruned", "a/same", "a/added", "a/unknown"]
+    for key, deletes in product(keys, [False, True]):
+        if deletes and key not in old:
+            continue
+        client.put_many(old, prune="a/")
+        races.append(lambda other, key=key, deletes=deletes: other.delete(key) if deletes else other.put(key, "theirs"))
+        with pytest.raises(PlanConflict):
+            client.put_many(new, prune="a/")
+        assert "new" not in contents(client).values()
+
+
+def test_a_lock_that_is_taken_at_the_last_moment_stops_nothing(client, races):
+    races.append(lambda other: other.put("a/lock", "held", ttl=600))
+    client.put_many({"a/k": "1"}, prune="a/")
+    assert contents(client) == {"a/k": "1", "a/lock": "held"}
+
+
+def test_without_a_preview_a_busy_key_is_overwritten_but_keeps_a_lease(client, races):
+    races += [lambda other: other.put("k", "theirs"), lambda other: other.put("k", "theirs", ttl=600)]
+    client.put_many({"k": "1"})
+    assert contents(client) == {"k": "1"}
+    with pytest.raises(PlanConflict):
+        client.put_many({"k": "2"})
+    assert client.get("k").lease
+
+
+def test_large_plan_goes_in_guarded_steps_on_request(client, races):
+    values = dict.fromkeys(["a/1", "a/2"], "x" * 900_000)
+    good = client.put_many(values, atomic=False).revision
+    base = client.delete("a/", prefix=True).revision
+    for dry_run in (True, False):
+        with pytest.raises(PlanTooLarge, match="2 keys"):
+            client.rollback("a/", good, prefix=True, dry_run=dry_run)
+    with pytest.raises(PlanTooLarge, match="a/3"):
+        client.put_many(values | {"a/3": "x" * 1_600_000}, atomic=False)
+    assert not contents(client)
+
+    async def write_after_the_first_step(other):
+        if await other.get("a/1"):
+            await other.put("a/2", "theirs")
+        else:
+            races.append(write_after_the_first_step)
+
+    races.append(write_after_the_first_step)
+    with pytest.raises(PartlyApplied, match=rf"1 of 2 keys.* revision {base}"):
+        client.rollback("a/", good, prefix=True, atomic=False)
+    assert client.get("a/2").value == b"theirs"
+    client.rollback("a/", good, prefix=True, atomic=False)
+    assert contents(client) == values
+
+
+@pytest.mark.kv_cluster(nodes=1, max_txn_ops=8)
+async def test_steps_adapt_to_a_server_with_lower_limits(virtual_cluster):
+    client, values = virtual_cluster.client(), {f"a/{number}": "1" for number in range(50)}
+    await client.put_many(values, atomic=False)
+    assert len((await client.put_many(values | {"a/7": "2"}, prune="a/")).differences) == 1
+
+
+def test_put_many_keeps_to_its_namespace_and_prefix(client):
+    client.put_many({"app/stale": "1", "other": "1"})
+    app = client.namespace("app/", values=JSON)
+    assert [item.key for item in app.put_many({"k": [1]}, prune="").differences] == [b"k", b"stale"]
+    for values, prune in (({}, ""), ({"k": 1}, "folder/"), ({"k": 1}, True)):
+        with pytest.raises((ValueError, TypeError)):
+            app.put_many(values, prune=prune)
+    assert contents(client) == {"app/k": "[1]", "other": "1"}

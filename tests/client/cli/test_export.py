@@ -1,0 +1,248 @@
+"""`kv-client import` and `export`, against kvstore and etcd."""
+
+import json
+import os
+import shlex
+from itertools import islice
+from pathlib import Path
+
+import pytest
+from kvclient import Client, Put
+from kvclient.api import plan
+from kvclient.cli import formats, plans
+from kvclient.cli.common import ExitCode
+from kvclient.errors import Code, Unavailable
+
+from tests.client.cli.runner import CliRunner, error_line
+from tests.waiting import WAIT_S
+
+OUTAGE = Unavailable(code=Code.UNAVAILABLE, message="connection refused", endpoint="127.0.0.1:1")
+
+
+@pytest.fixture
+def cli(monkeypatch, endpoint, tmp_path) -> CliRunner:
+    monkeypatch.chdir(tmp_path)
+    return CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
+
+
+@pytest.fixture
+def client(endpoint):
+    with Client(endpoint, timeout=WAIT_S) as client:
+        yield client
+
+
+def contents(client):
+    return {kv.key.decode(): kv.value.decode() for kv in client.scan("")}
+
+
+def revision(client):
+    return client.get("", prefix=True, count_only=True).revision
+
+
+def undo(cli, output: str) -> None:
+    """Run the command that `output` ends with."""
+    assert cli("rollback", "--yes", *shlex.split(output.partition("kv-client rollback")[2])).code == 0
+
+
+def test_export_import_round_trip(cli, client, tmp_path):
+    client.put("user/1", "Ada ☃\n")
+    client.put(b"user/\xff", b"\0\xfe")
+    client.put("elsewhere", "")
+    file = tmp_path / "users.jsonl"
+    cli.ok("export", "user/", str(file))
+    lines = file.read_text()
+    assert lines.splitlines() == [
+        '{"key": "user/1", "value": "Ada ☃\\n"}',
+        '{"key_base64": "dXNlci//", "value_base64": "AP4="}',
+    ]
+    assert cli.ok("export", "user/").decode() == lines
+    assert len(cli.ok("export").splitlines()) == 3
+    before = client.get("user/", prefix=True)
+    client.delete("user/", prefix=True)
+    assert cli.ok("export", "user/", "-", "--rev", str(before.revision)).decode() == lines
+    assert cli.ok("import", str(file)).startswith(b"changed 2 keys")
+    assert [(item.key, item.value) for item in client.get("user/", prefix=True)] == [
+        (item.key, item.value) for item in before
+    ]
+
+
+def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, client):
+    app = client.namespace("app/")
+    app.put("data", "1")
+    app.put("session", "1", ttl=600)
+    app.incr("rate", ttl=600)
+    with app.lock("door"), app.group("web").join(member_id="a"), app.election("chief").campaign("me"):
+        exported = cli("export", "app/")
+    assert exported.code == 0
+    for text in "5 temporary keys", "app/session", "app/rate", "app/door/", "app/web/a", "app/chief/":
+        assert text in error_line(exported.err)
+    app.delete("", prefix=True)
+    cli.ok("import", stdin=exported.out)
+    assert [kv.key for kv in app.scan("")] == [b"data"]
+
+
+@pytest.mark.slow
+def test_import_does_not_make_a_temporary_key_permanent(cli, client):
+    keys = [b"k%03d" % number for number in range(200)]
+    temporary = keys[::17]
+    client.txn().then(*(Put(key, "old", ttl=600) for key in temporary)).commit()
+    result = cli("import", stdin=b"".join(b'{"key": "%s", "value": "new"}\n' % key for key in keys))
+    assert (result.code, b"188 keys" in result.out) == (0, True)
+    for text in "12 temporary keys", "k017", "2 more":
+        assert text in error_line(result.err)
+    assert [(kv.value, bool(kv.lease)) for kv in client.scan("")] == [
+        (b"old", True) if key in temporary else (b"new", False) for key in keys
+    ]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_exported_file_is_private(cli, tmp_path, exists):
+    file = tmp_path / "keys.jsonl"
+    if exists:
+        file.touch()
+        file.chmod(0o644)
+    cli.ok("export", "", str(file))
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
+def test_export_warns_when_prefix_matches_nothing(cli, client):
+    client.put("a", "1")
+    result = cli("export", "everything.jsonl")
+    assert (result.code, result.out, error_line(result.err)) == (
+        0,
+        b"",
+        "no key to export begins with everything.jsonl",
+    )
+
+
+def test_import_batches_puts_and_last_duplicate_wins(cli, client):
+    lines = b"".join(b'{"key": "k%d", "value": "%d"}\n' % (number % 300, number) for number in range(301))
+    cli.ok("import", stdin=lines)
+    assert client.get("k0").value == b"300"
+    assert client.get("", prefix=True).revision == 2
+
+
+def test_import_reports_malformed_line(cli):
+    for line, reason in (
+        (b"{", "Expecting property name"),
+        (b"[]", "expected an object such as"),
+        (b'{"key": 1}', 'missing string field "key" or "key_base64"'),
+        (b'{"key": "a", "value_base64": "!"}', "Only base64 data"),
+    ):
+        result = cli("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
+        assert result.code == ExitCode.USAGE
+        assert "line 3: " + reason in error_line(result.err)
+
+
+def test_import_of_missing_file(cli):
+    result = cli("import", "/nowhere/at/all")
+    assert (result.code, "No such file" in error_line(result.err)) == (ExitCode.USAGE, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["app/", "app", "-my app/"])
+def test_file_is_previewed_pruned_on_request_exported_and_undone(cli, client, prefix):
+    app = prefix.removesuffix("/")
+    client.put_many({f"{app}/same": "1", f"{app}/db/host": "old", f"{app}/stale": "1", f"{app}2/k": "1", app: "1"})
+    client.put(f"{app}/session", "1", ttl=600)
+    before = contents(client)
+    Path("app.yaml").write_text("same: 1\ndb: {host: new, port: 010}\n")
+    command = ("import", "app.yaml", f"--prefix={prefix}", "--prune")
+
+    assert b"-old\n+new\n" in cli(*command, "--dry-run").out
+    assert len(json.loads(cli(*command, "--dry-run", "-o", "json").out)["differences"]) == 3
+    assert [cli(*command).code, cli(*command, stdin=b"n\n").code, cli(*command, "-o", "json").code] == [1, 1, 2]
+    assert revision(client) == 3
+
+    imported = cli(*command, stdin=b"y\n")
+    expected = before | {f"{app}/db/host": "new", f"{app}/db/port": "010"}
+    del expected[f"{app}/stale"]
+    assert contents(client) == expected
+    assert client.get(f"{app}/same").version == 1
+    for extension in formats.WRITABLE:
+        assert cli("export", "--", f"{app}/", f"out.{extension}").code == 0
+        for options in ([], ["--prune"]):
+            assert cli("import", f"out.{extension}", f"--prefix={prefix}", *options).code == 0
+    assert revision(client) == 4
+    undo(cli, imported.out.decode())
+    assert contents(client) == before
+
+
+def test_change_during_the_question_is_not_overwritten(cli, client, monkeypatch):
+    client.put("app/stale", "1")
+    monkeypatch.setattr(plans, "_confirm", lambda _question: client.put("app/theirs", "1"))
+    result = cli("import", "--format", "env", "--prefix", "app/", "--prune", stdin=b"A=1")
+    assert (result.code, "app/theirs" in error_line(result.err)) == (ExitCode.FAILED, True)
+    assert set(contents(client)) == {"app/stale", "app/theirs"}
+
+
+@pytest.mark.slow
+def test_slips_change_no_key_and_no_file(cli, client):
+    client.put_many({"app/k": "1", "binary/k": b"\xff"})
+    Path("app.yaml").write_text("other: 1\n")
+    Path("late.jsonl").write_bytes(b"".join(formats.encode_line(b"%d" % n, b"") for n in range(5000)) + b"{")
+    for command in (
+        "import app.yaml --prefix ''",
+        "import app.yaml --prefix '' --prune --yes",
+        "import app.yaml --prune --yes",
+        "import '' --prefix app/ --prune --yes",
+        "import . --prefix app/",
+        "import late.jsonl",
+        *(f"import --format {name} --prefix app/ --prune --yes" for name in formats.READABLE),
+        "export typo/ app.yaml",
+        "export binary/ app.yaml",
+        "export app/ app.yaml --rev 99",
+        "export app/ app.yaml --rev ''",
+        "export app/ ''",
+        "export app/ app.toml",
+        "export app/ missing/app.yaml",
+        "export app/ /dev/full",
+        "rollback '' --yes",
+        "rollback --prefix '' --yes",
+        "rollback --prefix app/ --to '' --yes",
+        "rollback --prefix app/",
+        "history ''",
+        "history app/k --since ''",
+        "diff '' --since 1",
+        "diff app/k --since 1 --until ''",
+    ):
+        assert cli(*shlex.split(command)).code in (1, 2, 3), command
+        assert (revision(client), Path("app.yaml").read_text()) == (2, "other: 1\n"), command
+        assert sorted(os.listdir()) == ["app.yaml", "late.jsonl"], command
+
+
+def test_export_that_fails_midway_keeps_the_file_and_cannot_be_imported(cli, client, monkeypatch):
+    client.put_many({"app/a": "1", "app/b": "2"})
+    scan = Client.scan
+
+    def scan_one_key(*arguments, **options):
+        yield from islice(scan(*arguments, **options), 1)
+        raise OUTAGE
+
+    monkeypatch.setattr(Client, "scan", scan_one_key)
+    for name in formats.WRITABLE:
+        Path("earlier").write_text("earlier")
+        assert cli("export", "app/", "earlier", "--format", name).code == ExitCode.FAILED
+        assert (os.listdir(), Path("earlier").read_text()) == (["earlier"], "earlier")
+        piped = cli("export", "app/", "--format", name).out
+        assert cli("import", "--format", name, "--prefix", "app/", "--prune", "-y", stdin=piped).code == ExitCode.USAGE
+
+
+def test_export_follows_a_link_and_json_lines_are_recognized_under_any_name(cli, client):
+    client.put("app/a", "1")
+    Path("link").symlink_to("keys.json")
+    cli.ok("export", "app/", "link")
+    client.delete("app/a")
+    assert cli("import", "keys.json", "--prefix", "other/").code == ExitCode.USAGE
+    cli.ok("import", "keys.json")
+    assert contents(client) == {"app/a": "1"}
+
+
+def test_stream_that_fails_midway_says_how_to_undo_it(cli, client, monkeypatch):
+    monkeypatch.setattr(plan, "_STEP_KEYS", 1)
+    pairs = [(b"app/x/1", b""), (b"app/y/1", b""), (b"app/z", b"x" * 1_600_000)]
+    result = cli("import", stdin=b"".join(formats.encode_line(*pair) for pair in pairs))
+    assert (result.code, len(contents(client))) == (ExitCode.UNKNOWN_OUTCOME, 2)
+    client.put("other", "1")
+    undo(cli, error_line(result.err))
+    assert contents(client) == {"other": "1"}

@@ -49,6 +49,7 @@ nav:
   - Guides:
       - Build an application:
           - guides/keys.md
+          - guides/configuration.md
           - guides/client.md
           - guides/watches.md
           - guides/locks.md

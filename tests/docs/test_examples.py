@@ -1,7 +1,7 @@
 """Runs the `console` and `python` blocks of the README, the tutorial and the guides against real clusters.
 
 Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any,
-apart from the times in it.
+apart from the times in it. A block that begins with a comment such as `# app.yaml` is saved under that name.
 """
 
 import re
@@ -17,6 +17,7 @@ import pytest
 from kvclient import Client
 
 from kvstore.net.ports import free_base_port
+from tests.client.etcd import etcd
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
 from tests.e2e.clusters import environment_without_kv_settings, run_cluster
 from tests.waiting import WAIT_S, block_until
@@ -24,6 +25,7 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
 
 _TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
+_FILE_NAME = re.compile(r"# (\w+\.(?:py|yaml))\n")
 
 GUIDES = [
     page
@@ -44,12 +46,18 @@ class Shell:
         self._env = environment_without_kv_settings()
         self._env["PATH"] = f"{Path(sys.executable).parent}:{self._env['PATH']}"
         self._env |= {"KV_ENDPOINTS": f"127.0.0.1:{self._base_port}", "KV_TIMEOUT": str(WAIT_S)}
+        # Keep git away from the developer's settings and, if a hook runs the tests, from their repository.
+        self._env = {name: value for name, value in self._env.items() if not name.startswith("GIT_")}
+        self._env |= {"GIT_CONFIG_GLOBAL": "/dev/null", "EMAIL": "ada@example.com"}
+        self._env |= {"GIT_AUTHOR_NAME": "Ada", "GIT_COMMITTER_NAME": "Ada"}
 
     def run_page(self, page: Page) -> None:
         """Run the blocks in order. The Python blocks form one program, which runs in place of the last one."""
-        python_blocks = [code for language, code in page.blocks if language == "python"]
+        python_blocks = [code for language, code in page.blocks if language == "python" and not _FILE_NAME.match(code)]
         for language, code in page.blocks:
-            if language == "console":
+            if name := _FILE_NAME.match(code):
+                (self._directory / name[1]).write_text(code)
+            elif language == "console":
                 for command, output in parse_console(self._replace_ports(code)):
                     self.run(command, output)
             elif language == "python" and code == python_blocks[-1]:
@@ -118,6 +126,14 @@ def test_quick_start(shell, name):
 def test_guide(shell, page):
     shell.start_cluster()
     shell.run_page(page)
+
+
+@pytest.mark.needs("etcd")
+@pytest.mark.release("parity")
+def test_configuration_guide_against_etcd(shell):
+    with etcd() as process:
+        shell.run(f"export KV_ENDPOINTS={process.endpoint}")
+        shell.run_page(Page(ROOT / "docs/guides/configuration.md"))
 
 
 def test_security_guide_then_third_party_clients_survive_rotation_and_leader_kill(shell, tmp_path):

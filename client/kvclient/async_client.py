@@ -796,12 +796,17 @@ class AsyncClient(Generic[V]):
 
         Args:
             ttl: Requested time to live in seconds. The server may grant more.
-            lease_id: The id to use; 0 lets the server choose.
+            lease_id: The id to use; 0 picks a random one, which makes the call safe to retry.
 
         Raises:
             FailedPrecondition: If `lease_id` is already in use.
         """
-        return await self._run_unary(grant_call(to_lease_ttl_s(ttl), lease_id=lease_id), timeout)
+        ttl_s = to_lease_ttl_s(ttl)
+        if lease_id:
+            return await self._run_unary(grant_call(ttl_s, lease_id=lease_id), timeout)
+        lease_id = calls.new_lease_id()
+        ttl_s = await self._dispatcher.run_on_loop(self._connections.grant_lease(lease_id, ttl_s, timeout))
+        return LeaseStatus(lease_id=lease_id, granted_ttl_s=ttl_s, ttl_s=ttl_s)
 
     async def renew_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
@@ -813,7 +818,7 @@ class AsyncClient(Generic[V]):
         Raises:
             NotFound: If the lease does not exist.
         """
-        return await self._run_unary(revoke_call(to_lease_id(lease)), timeout)
+        return await self._run(revoke_call(to_lease_id(lease)), timeout)
 
     async def get_lease(
         self, lease: LeaseRef, *, keys: bool = False, timeout: Duration | None = None

@@ -134,8 +134,8 @@ class Backend(StateBackend, Protocol):
             those whose outcome takes longer, as when their revocation may be waiting to be applied. Ask again for them.
         """
 
-    async def open_session(self, token_hash: bytes) -> int:
-        """Open a session and return its id. `token_hash` is the hash of the secret needed to resume the session."""
+    async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:
+        """Open a session and return its id. The arguments are those of the command `OpenRetrySession`."""
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
         """Deliver the session's results to `callback`, replacing any previous callback."""

@@ -125,11 +125,11 @@ class ClientRequests:
             for write in writes:
                 del futures[write]
 
-    async def open_session(self, token_hash: bytes) -> int:
-        """Replicate a new session and return its id. `token_hash` is the hash of the secret needed to resume it."""
+    async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:
+        """Replicate a new session and return its id. The arguments are those of the command `OpenRetrySession`."""
         if self.cannot_apply:
             raise CannotApply(self.cannot_apply)
-        request_id = self.replica.writes.open_session(token_hash)
+        request_id = self.replica.writes.open_session(token_hash, is_transient=is_transient, replaces=replaces)
         self._wake_loop(1)
         return await self._session_opens.wait(request_id)
 

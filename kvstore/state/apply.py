@@ -206,8 +206,8 @@ class Executor:
                 return AuthStatusResponse(header=self._header())
             case "publish_member":  # a node announces its name and URLs
                 return self._members.publish(entry.publish_member)
-            case "open_session":  # the token is the secret with which the client can resume the session
-                return self._sessions.open(slot, entry.open_session.token_hash)
+            case "open_session":
+                return self._sessions.open(slot, entry.open_session)
             case "expire_sessions":
                 return self._sessions.expire(entry.expire_sessions.unused_since_slot)
             case unknown:

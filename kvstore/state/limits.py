@@ -58,6 +58,11 @@ class StateLimits:
     response_bytes_per_session_max: int = 4 * 1024 * 1024
     """Logical size of a session's cached responses. The newest response is cached regardless of its size."""
 
+    @property
+    def transient_sessions_max(self) -> int:
+        """Open transient sessions, which do not count towards `sessions_max`."""
+        return max(1, self.sessions_max // 10)
+
     def __post_init__(self) -> None:
         assert min(self.txn_operations_max, self.sessions_max, self.responses_per_session_max) >= 1, self
         assert 1 <= self.txn_depth_max <= 24, self  # each nesting takes up to four of protobuf's 100 levels

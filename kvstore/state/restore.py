@@ -20,7 +20,7 @@ from kvstore.state.database.schema import BUMP_PENDING_ROW, clear_installed_snap
 from kvstore.state.database.tables import META, RESPONSES, read_meta_value
 from kvstore.state.leases import restart_leases
 from kvstore.state.members import MEMBER_SET_ROW
-from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX
+from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX, TRANSIENT_ROW_PREFIX
 from kvstore.state.store import Store
 from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 
@@ -45,8 +45,8 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  the table names are constants
     # The `meta` table holds named values. Delete those that belong to the old cluster or to an earlier restore.
-    session_tokens = f"{SESSION_TOKEN_ROW_PREFIX}*"
-    for pattern in (session_tokens, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, BUMP_PENDING_ROW):
+    sessions = (f"{SESSION_TOKEN_ROW_PREFIX}*", f"{TRANSIENT_ROW_PREFIX}*")
+    for pattern in (*sessions, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, BUMP_PENDING_ROW):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)
     # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and

@@ -13,6 +13,9 @@ decisions are made after each command and never depend on encoded sizes, so repl
 SQLite transactions. Only the deletion of rows waits for `flush`. The limits count a response's *logical size*: its keys
 and values plus a fixed amount per item.
 
+A *transient* session belongs to a process that soon exits, such as `kv-client`. A shell loop opens thousands of them,
+so they have a smaller limit of their own and evict only each other.
+
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because a row each would cost more than the put itself.
 """
@@ -20,8 +23,9 @@ row, because a row each would cost more than the put itself.
 import sqlite3
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import groupby, takewhile
 
+from kvproto.command_pb2 import OpenRetrySession
 from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     TxnResponse,
@@ -54,6 +58,9 @@ from kvstore.state.state_hash import StateHash
 
 SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
 """Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session."""
+
+TRANSIENT_ROW_PREFIX = "transient_session/"
+"""Prefix of the `meta` rows that mark sessions as transient. The value is the session's id."""
 
 _INTEGER_MAX = 2**63 - 1
 _UNFLUSHED_BYTES_MAX = 8 << 20
@@ -108,6 +115,8 @@ class RetrySessions:
                 raise StateCorrupt(f"cached responses refer to missing session {id_}")
             session.sizes.append((sequence, size))
             session.cached_bytes += size
+        marks = META.read(connection, "WHERE name GLOB ?", f"{TRANSIENT_ROW_PREFIX}*")
+        self._transient = {int(id_) for _, id_ in marks}
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
         # Results are encoded immediately, because the API later fills their headers with node-specific values.
@@ -115,16 +124,26 @@ class RetrySessions:
         # `kind` names the result's type, and `number` is an integer field of the result, usually its revision.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
-    def open(self, slot: int, token_hash: bytes) -> RetrySessionOpened:
-        """Open a session with a fresh id, evicting the least recently used one if the table is full."""
-        if len(self._sessions) >= self._limits.sessions_max:
-            self._drop(self._least_recently_used())
+    def open(self, slot: int, request: OpenRetrySession) -> RetrySessionOpened:
+        """Open a session with a fresh id. At the limit for its kind, evict the least recently used of that kind."""
+        if request.replaces in self._transient:
+            self._drop(self._sessions[request.replaces])
+        if request.is_transient:
+            is_full = len(self._transient) >= self._limits.transient_sessions_max
+        else:
+            is_full = len(self._sessions) - len(self._transient) >= self._limits.sessions_max
+        if is_full:
+            self._drop(self._least_recently_used(is_transient=request.is_transient))
         self.last_id += 1
         session = _Session(self.last_id, slot)
         self._sessions[session.id] = self._changed[session.id] = session
-        self._hash.add_event("session opened", session.id, token_hash)
-        if token_hash:
-            META.write(self._connection, [(f"{SESSION_TOKEN_ROW_PREFIX}{session.id}", token_hash.hex())])
+        self._hash.add_event("session opened", session.id, request.token_hash)
+        if request.token_hash:
+            META.write(self._connection, [(f"{SESSION_TOKEN_ROW_PREFIX}{session.id}", request.token_hash.hex())])
+        if request.is_transient:
+            self._transient.add(session.id)
+            self._hash.add_event("session is transient", session.id)
+            META.write(self._connection, [(f"{TRANSIENT_ROW_PREFIX}{session.id}", str(session.id))])
         return RetrySessionOpened(session.id)
 
     def token_hash(self, session_id: int) -> bytes:
@@ -269,10 +288,10 @@ class RetrySessions:
             session.cached_bytes -= size
             session.evicted_through = max(session.evicted_through, sequence)
 
-    def _least_recently_used(self) -> _Session:
+    def _least_recently_used(self, *, is_transient: bool) -> _Session:
         """Choose by (last_slot, id), because the order of use within a slot does not survive a restart."""
-        oldest = next(iter(self._sessions.values())).last_slot
-        candidates = takewhile(lambda session: session.last_slot == oldest, self._sessions.values())
+        of_kind = (session for id_, session in self._sessions.items() if (id_ in self._transient) == is_transient)
+        _, candidates = next(groupby(of_kind, key=lambda session: session.last_slot))
         return min(candidates, key=lambda session: session.id)
 
     def _drop(self, session: _Session) -> None:
@@ -280,6 +299,9 @@ class RetrySessions:
         self._changed.pop(session.id, None)
         self._dropped.append(session.id)
         delete_meta_value(self._connection, f"{SESSION_TOKEN_ROW_PREFIX}{session.id}")
+        if session.id in self._transient:
+            self._transient.remove(session.id)
+            delete_meta_value(self._connection, f"{TRANSIENT_ROW_PREFIX}{session.id}")
         self._hash.add_event("session dropped", session.id)
 
     def flush(self) -> None:

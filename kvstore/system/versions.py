@@ -2,14 +2,14 @@
 
 from typing import Final
 
-LATEST_CLUSTER_VERSION: Final = 12
+LATEST_CLUSTER_VERSION: Final = 13
 """The highest cluster version that this release supports.
 
 A new command, message or snapshot format needs a new version, and may be used only once the cluster version has
 reached it. So does a new rule for applying an existing command, which must depend on `CommandBatch.version`.
 """
 
-OLDEST_PEER_VERSION: Final = 12
+OLDEST_PEER_VERSION: Final = 13
 """A peer must support this version. Older builds wrote the same files, but apply some commands differently."""
 
 ENDS_WITH_KEYS_VERSION: Final = 12

@@ -115,16 +115,20 @@ class PublishMember(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., peer_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OpenRetrySession(_message.Message):
-    __slots__ = ("acceptor_id", "incarnation", "number", "token_hash")
+    __slots__ = ("acceptor_id", "incarnation", "number", "token_hash", "is_transient", "replaces")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TOKEN_HASH_FIELD_NUMBER: _ClassVar[int]
+    IS_TRANSIENT_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     incarnation: int
     number: int
     token_hash: bytes
-    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., token_hash: _Optional[bytes] = ...) -> None: ...
+    is_transient: bool
+    replaces: int
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., token_hash: _Optional[bytes] = ..., is_transient: bool = ..., replaces: _Optional[int] = ...) -> None: ...
 
 class ExpireRetrySessions(_message.Message):
     __slots__ = ("unused_since_slot",)

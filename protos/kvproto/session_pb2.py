@@ -26,7 +26,7 @@ from kvproto import command_pb2 as kvproto_dot_command__pb2
 from kvproto.etcd import rpc_pb2 as kvproto_dot_etcd_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/session.proto\x12\x12kvstore.session.v1\x1a\x15kvproto/command.proto\x1a\x16kvproto/etcd/rpc.proto\"\xea\x01\n\x0b\x43lientBatch\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvstore.session.v1.Open\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvstore.command.v1.Entry\x12\'\n\x05reads\x18\x03 \x03(\x0b\x32\x18.kvstore.session.v1.Read\x12\x1a\n\x12\x61\x63knowledged_below\x18\x04 \x01(\x04\x12&\n\x04gets\x18\x05 \x01(\x0b\x32\x18.kvstore.session.v1.Gets\x12\x1a\n\x12\x66irst_new_sequence\x18\x06 \x01(\x04\":\n\x04Open\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\r\n\x05token\x18\x02 \x01(\x0c\x12\x12\n\ncluster_id\x18\x03 \x01(\x04\"x\n\x04Read\x12\x0f\n\x07read_id\x18\x01 \x01(\x04\x12+\n\x05range\x18\x02 \x01(\x0b\x32\x1a.kvproto.etcd.RangeRequestH\x00\x12\'\n\x03txn\x18\x03 \x01(\x0b\x32\x18.kvproto.etcd.TxnRequestH\x00\x42\t\n\x07request\"&\n\x04Gets\x12\x10\n\x08read_ids\x18\x01 \x03(\x04\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\"\xee\x02\n\x0bServerBatch\x12*\n\x06opened\x18\x01 \x01(\x0b\x32\x1a.kvstore.session.v1.Opened\x12\x15\n\rput_sequences\x18\x02 \x03(\x04\x12\x15\n\rput_revisions\x18\x03 \x03(\x03\x12\x12\n\nput_counts\x18\x08 \x03(\r\x12\x31\n\x06writes\x18\x04 \x03(\x0b\x32!.kvstore.session.v1.WriteResponse\x12/\n\x05reads\x18\x05 \x03(\x0b\x32 .kvstore.session.v1.ReadResponse\x12*\n\x06leader\x18\x06 \x01(\x0b\x32\x1a.kvstore.session.v1.Leader\x12,\n\x06header\x18\x07 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x33\n\x0bget_results\x18\t \x01(\x0b\x32\x1e.kvstore.session.v1.GetResults\"\x81\x01\n\nGetResults\x12\x10\n\x08read_ids\x18\x01 \x03(\x04\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x18\n\x10\x63reate_revisions\x18\x03 \x03(\x03\x12\x15\n\rmod_revisions\x18\x04 \x03(\x03\x12\x10\n\x08versions\x18\x05 \x03(\x03\x12\x0e\n\x06leases\x18\x06 \x03(\x03\"p\n\x06Opened\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x14\n\x0crequests_max\x18\x02 \x01(\r\x12\x11\n\tbytes_max\x18\x03 \x01(\x04\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\x1d\n\x15round_trip_timeout_ms\x18\x05 \x01(\r\"D\n\x06Leader\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x13\n\x0b\x63lient_urls\x18\x02 \x03(\t\x12\x14\n\x0cis_this_node\x18\x03 \x01(\x08\"\xdf\x02\n\rWriteResponse\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12(\n\x03put\x18\x02 \x01(\x0b\x32\x19.kvproto.etcd.PutResponseH\x00\x12\x39\n\x0c\x64\x65lete_range\x18\x03 \x01(\x0b\x32!.kvproto.etcd.DeleteRangeResponseH\x00\x12(\n\x03txn\x18\x04 \x01(\x0b\x32\x19.kvproto.etcd.TxnResponseH\x00\x12*\n\x05\x65rror\x18\x05 \x01(\x0b\x32\x19.kvstore.session.v1.ErrorH\x00\x12:\n\tincrement\x18\x06 \x01(\x0b\x32%.kvstore.command.v1.IncrementResponseH\x00\x12\x39\n\x0clease_revoke\x18  \x01(\x0b\x32!.kvproto.etcd.LeaseRevokeResponseH\x00\x42\n\n\x08response\"\xaf\x01\n\x0cReadResponse\x12\x0f\n\x07read_id\x18\x01 \x01(\x04\x12,\n\x05range\x18\x02 \x01(\x0b\x32\x1b.kvproto.etcd.RangeResponseH\x00\x12(\n\x03txn\x18\x03 \x01(\x0b\x32\x19.kvproto.etcd.TxnResponseH\x00\x12*\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x19.kvstore.session.v1.ErrorH\x00\x42\n\n\x08response\"X\n\x05\x45rror\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x17\n\x0fsession_expired\x18\x03 \x01(\x08\x12\x17\n\x0foutcome_unknown\x18\x04 \x01(\x08\x32Y\n\x07Session\x12N\n\x06Stream\x12\x1f.kvstore.session.v1.ClientBatch\x1a\x1f.kvstore.session.v1.ServerBatch(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/session.proto\x12\x12kvstore.session.v1\x1a\x15kvproto/command.proto\x1a\x16kvproto/etcd/rpc.proto\"\xea\x01\n\x0b\x43lientBatch\x12&\n\x04open\x18\x01 \x01(\x0b\x32\x18.kvstore.session.v1.Open\x12*\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x19.kvstore.command.v1.Entry\x12\'\n\x05reads\x18\x03 \x03(\x0b\x32\x18.kvstore.session.v1.Read\x12\x1a\n\x12\x61\x63knowledged_below\x18\x04 \x01(\x04\x12&\n\x04gets\x18\x05 \x01(\x0b\x32\x18.kvstore.session.v1.Gets\x12\x1a\n\x12\x66irst_new_sequence\x18\x06 \x01(\x04\"P\n\x04Open\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\r\n\x05token\x18\x02 \x01(\x0c\x12\x12\n\ncluster_id\x18\x03 \x01(\x04\x12\x14\n\x0cis_transient\x18\x04 \x01(\x08\"x\n\x04Read\x12\x0f\n\x07read_id\x18\x01 \x01(\x04\x12+\n\x05range\x18\x02 \x01(\x0b\x32\x1a.kvproto.etcd.RangeRequestH\x00\x12\'\n\x03txn\x18\x03 \x01(\x0b\x32\x18.kvproto.etcd.TxnRequestH\x00\x42\t\n\x07request\"&\n\x04Gets\x12\x10\n\x08read_ids\x18\x01 \x03(\x04\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\"\xee\x02\n\x0bServerBatch\x12*\n\x06opened\x18\x01 \x01(\x0b\x32\x1a.kvstore.session.v1.Opened\x12\x15\n\rput_sequences\x18\x02 \x03(\x04\x12\x15\n\rput_revisions\x18\x03 \x03(\x03\x12\x12\n\nput_counts\x18\x08 \x03(\r\x12\x31\n\x06writes\x18\x04 \x03(\x0b\x32!.kvstore.session.v1.WriteResponse\x12/\n\x05reads\x18\x05 \x03(\x0b\x32 .kvstore.session.v1.ReadResponse\x12*\n\x06leader\x18\x06 \x01(\x0b\x32\x1a.kvstore.session.v1.Leader\x12,\n\x06header\x18\x07 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x33\n\x0bget_results\x18\t \x01(\x0b\x32\x1e.kvstore.session.v1.GetResults\"\x81\x01\n\nGetResults\x12\x10\n\x08read_ids\x18\x01 \x03(\x04\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x18\n\x10\x63reate_revisions\x18\x03 \x03(\x03\x12\x15\n\rmod_revisions\x18\x04 \x03(\x03\x12\x10\n\x08versions\x18\x05 \x03(\x03\x12\x0e\n\x06leases\x18\x06 \x03(\x03\"p\n\x06Opened\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x14\n\x0crequests_max\x18\x02 \x01(\r\x12\x11\n\tbytes_max\x18\x03 \x01(\x04\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\x1d\n\x15round_trip_timeout_ms\x18\x05 \x01(\r\"D\n\x06Leader\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x13\n\x0b\x63lient_urls\x18\x02 \x03(\t\x12\x14\n\x0cis_this_node\x18\x03 \x01(\x08\"\xdf\x02\n\rWriteResponse\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12(\n\x03put\x18\x02 \x01(\x0b\x32\x19.kvproto.etcd.PutResponseH\x00\x12\x39\n\x0c\x64\x65lete_range\x18\x03 \x01(\x0b\x32!.kvproto.etcd.DeleteRangeResponseH\x00\x12(\n\x03txn\x18\x04 \x01(\x0b\x32\x19.kvproto.etcd.TxnResponseH\x00\x12*\n\x05\x65rror\x18\x05 \x01(\x0b\x32\x19.kvstore.session.v1.ErrorH\x00\x12:\n\tincrement\x18\x06 \x01(\x0b\x32%.kvstore.command.v1.IncrementResponseH\x00\x12\x39\n\x0clease_revoke\x18  \x01(\x0b\x32!.kvproto.etcd.LeaseRevokeResponseH\x00\x42\n\n\x08response\"\xaf\x01\n\x0cReadResponse\x12\x0f\n\x07read_id\x18\x01 \x01(\x04\x12,\n\x05range\x18\x02 \x01(\x0b\x32\x1b.kvproto.etcd.RangeResponseH\x00\x12(\n\x03txn\x18\x03 \x01(\x0b\x32\x19.kvproto.etcd.TxnResponseH\x00\x12*\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x19.kvstore.session.v1.ErrorH\x00\x42\n\n\x08response\"X\n\x05\x45rror\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x17\n\x0fsession_expired\x18\x03 \x01(\x08\x12\x17\n\x0foutcome_unknown\x18\x04 \x01(\x08\x32Y\n\x07Session\x12N\n\x06Stream\x12\x1f.kvstore.session.v1.ClientBatch\x1a\x1f.kvstore.session.v1.ServerBatch(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,25 +36,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CLIENTBATCH']._serialized_start=93
   _globals['_CLIENTBATCH']._serialized_end=327
   _globals['_OPEN']._serialized_start=329
-  _globals['_OPEN']._serialized_end=387
-  _globals['_READ']._serialized_start=389
-  _globals['_READ']._serialized_end=509
-  _globals['_GETS']._serialized_start=511
-  _globals['_GETS']._serialized_end=549
-  _globals['_SERVERBATCH']._serialized_start=552
-  _globals['_SERVERBATCH']._serialized_end=918
-  _globals['_GETRESULTS']._serialized_start=921
-  _globals['_GETRESULTS']._serialized_end=1050
-  _globals['_OPENED']._serialized_start=1052
-  _globals['_OPENED']._serialized_end=1164
-  _globals['_LEADER']._serialized_start=1166
-  _globals['_LEADER']._serialized_end=1234
-  _globals['_WRITERESPONSE']._serialized_start=1237
-  _globals['_WRITERESPONSE']._serialized_end=1588
-  _globals['_READRESPONSE']._serialized_start=1591
-  _globals['_READRESPONSE']._serialized_end=1766
-  _globals['_ERROR']._serialized_start=1768
-  _globals['_ERROR']._serialized_end=1856
-  _globals['_SESSION']._serialized_start=1858
-  _globals['_SESSION']._serialized_end=1947
+  _globals['_OPEN']._serialized_end=409
+  _globals['_READ']._serialized_start=411
+  _globals['_READ']._serialized_end=531
+  _globals['_GETS']._serialized_start=533
+  _globals['_GETS']._serialized_end=571
+  _globals['_SERVERBATCH']._serialized_start=574
+  _globals['_SERVERBATCH']._serialized_end=940
+  _globals['_GETRESULTS']._serialized_start=943
+  _globals['_GETRESULTS']._serialized_end=1072
+  _globals['_OPENED']._serialized_start=1074
+  _globals['_OPENED']._serialized_end=1186
+  _globals['_LEADER']._serialized_start=1188
+  _globals['_LEADER']._serialized_end=1256
+  _globals['_WRITERESPONSE']._serialized_start=1259
+  _globals['_WRITERESPONSE']._serialized_end=1610
+  _globals['_READRESPONSE']._serialized_start=1613
+  _globals['_READRESPONSE']._serialized_end=1788
+  _globals['_ERROR']._serialized_start=1790
+  _globals['_ERROR']._serialized_end=1878
+  _globals['_SESSION']._serialized_start=1880
+  _globals['_SESSION']._serialized_end=1969
 # @@protoc_insertion_point(module_scope)

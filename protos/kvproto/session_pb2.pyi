@@ -24,14 +24,16 @@ class ClientBatch(_message.Message):
     def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[_command_pb2.Entry, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[Read, _Mapping]]] = ..., acknowledged_below: _Optional[int] = ..., gets: _Optional[_Union[Gets, _Mapping]] = ..., first_new_sequence: _Optional[int] = ...) -> None: ...
 
 class Open(_message.Message):
-    __slots__ = ("session", "token", "cluster_id")
+    __slots__ = ("session", "token", "cluster_id", "is_transient")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_TRANSIENT_FIELD_NUMBER: _ClassVar[int]
     session: int
     token: bytes
     cluster_id: int
-    def __init__(self, session: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster_id: _Optional[int] = ...) -> None: ...
+    is_transient: bool
+    def __init__(self, session: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster_id: _Optional[int] = ..., is_transient: bool = ...) -> None: ...
 
 class Read(_message.Message):
     __slots__ = ("read_id", "range", "txn")

@@ -102,9 +102,9 @@ class FakeReplica:
         await self._wait_for_quorum()
         return self.apply_all(entries)
 
-    async def open_session(self, token_hash: bytes) -> int:
+    async def open_session(self, token_hash: bytes, **fields) -> int:
         await self._wait_for_quorum()
-        opened = self.apply(Entry(open_session=OpenRetrySession(token_hash=token_hash)))
+        opened = self.apply(Entry(open_session=OpenRetrySession(token_hash=token_hash, **fields)))
         assert isinstance(opened, RetrySessionOpened)
         return opened.session
 

@@ -148,6 +148,11 @@ MUTANTS: Final = (
         test="tests/state/test_retry_sessions.py::test_least_recently_used_session_is_evicted",
     ),
     Mutant(
+        "lets a transient session evict a lasting one",
+        Edit(RetrySessions._least_recently_used, " if (id_ in self._transient) == is_transient", ""),
+        test="tests/state/test_retry_sessions.py::test_transient_sessions_evict_only_each_other_and_leave_no_rows",
+    ),
+    Mutant(
         "breaks session eviction ties by order of use",
         Edit(RetrySessions._least_recently_used, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
         test="tests/state/test_retry_sessions.py::test_eviction_ties_are_broken_by_session_id",

@@ -94,6 +94,29 @@ def test_eviction_ties_are_broken_by_session_id():
     assert not isinstance(run(store, put(b"a"), session=second, sequence=2), Rejection)
 
 
+@pytest.mark.parametrize("restart", [False, True])
+def test_transient_sessions_evict_only_each_other_and_leave_no_rows(restart):
+    connection, limits = sqlite3.connect(":memory:"), StateLimits(sessions_max=20)
+    store = Store(connection, limits)
+    lasting, row_counts = [open_session(store) for _ in range(20)], []
+    for _ in range(6):
+        session = run(store, OpenRetrySession(is_transient=True, token_hash=b"hash")).session
+        run(store, delete(b"a"), session=session, sequence=1)
+        row_counts.append(connection.execute("SELECT count(*), (SELECT count(*) FROM responses) FROM meta").fetchone())
+        store = Store(connection, limits) if restart else store
+    assert len(set(row_counts[1:])) == 1
+    kept = [id_ for (id_,) in connection.execute("SELECT id FROM retry_sessions ORDER BY id")]
+    assert kept == [*lasting, session - 1, session]
+
+
+@pytest.mark.parametrize("is_transient", [False, True])
+def test_only_a_transient_session_can_be_replaced(store, is_transient):
+    session = run(store, OpenRetrySession(is_transient=is_transient)).session
+    for _ in range(2):  # the command may be decided twice
+        run(store, OpenRetrySession(replaces=session))
+    assert isinstance(run(store, put(b"a"), session=session, sequence=1), Rejection) is is_transient
+
+
 def test_session_ids_are_never_reused():
     store = new_store(StateLimits(sessions_max=1))
     assert [open_session(store) for _ in range(3)] == [1, 2, 3]

@@ -72,6 +72,8 @@ class ClientContext:
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
         check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
+        is_transient: Whether the client serves one shell command. It then opens a session only to write, stays with
+            its node instead of moving to the leader, and gives the session up when it closes.
     """
 
     def __init__(
@@ -100,6 +102,7 @@ class ClientContext:
         self.preferred_endpoint_index = 0  # the endpoint to try first
         self.cluster = ClusterIdentity()
         self.check_connection: Callable[[socket.socket], None] | None = None
+        self.is_transient = False
         share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
         # Leaving a slow login gains little: the next endpoint waits for the same one, and may not know its token yet.

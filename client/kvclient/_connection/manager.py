@@ -130,7 +130,7 @@ class ConnectionManager:
         pipeline = self._pipeline
         if not self._pipelined or (pipeline is not None and not pipeline.is_supported):
             return False
-        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES:
+        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES or (call.is_read and self.context.is_transient):
             return False
         # Opening a stream needs a leader, so a serializable read uses one only if it is open.
         return call.unary_call is None or call.unary_call.needs_leader or (pipeline is not None and pipeline.is_open)
@@ -231,7 +231,9 @@ class ConnectionManager:
                     task.cancel()
                 await asyncio.gather(*running, return_exceptions=True)
 
-    async def grant_lease(self, lease_id: int, ttl_s: int, timeout_s: float, *, ends_with_keys: bool = False) -> int:
+    async def grant_lease(
+        self, lease_id: int, ttl_s: int, timeout_s: Duration | None, *, ends_with_keys: bool = False
+    ) -> int:
         """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
         call = calls.grant_call(ttl_s, lease_id=lease_id, ends_with_keys=ends_with_keys)
         try:

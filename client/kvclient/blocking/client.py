@@ -659,7 +659,7 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             ttl: Requested time to live in seconds. The server may grant more.
-            lease_id: The id to use; 0 lets the server choose.
+            lease_id: The id to use; 0 picks a random one, which makes the call safe to retry.
 
         Raises:
             FailedPrecondition: If `lease_id` is already in use.

@@ -401,7 +401,7 @@ def incr(settings: Settings, key: bytes, by: int, ttl: int | None) -> None:
       kv-client incr --by -5 stock/pencils
       kv-client incr --ttl 60 requests/ada
     """
-    render.print_number("value", settings.connect(pipelined=True).incr(key, by, ttl=ttl), settings.output)
+    render.print_number("value", settings.connect().incr(key, by, ttl=ttl), settings.output)
 
 
 @main.command()

@@ -64,9 +64,10 @@ class Settings:
     credentials: CredentialOptions
     has_default_endpoints: bool
 
-    def connect(self, *, pipelined: bool = False) -> Client:
-        """Create a client that is closed when the command ends. Few commands make enough calls to need `pipelined`."""
-        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=pipelined)
+    def connect(self) -> Client:
+        """Create a client that is closed when the command ends."""
+        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s)
+        client._inner._context.is_transient = True  # noqa: SLF001
         denials.note_command()
         return click.get_current_context().with_resource(client)
 

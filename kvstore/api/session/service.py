@@ -9,6 +9,7 @@ plain etcd clients have no token and cannot be resumed.
 import asyncio
 import hashlib
 import secrets
+from collections import deque
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -35,6 +36,8 @@ class SessionService(KvService):
         self.leader_monitor = NoLeaderMonitor(backend)
         self._readers: dict[int, asyncio.Task[None]] = {}
         """The task that reads each session's newest stream on this node."""
+        self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
+        """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
 
     async def stream(
         self, batches: AsyncIterator[ClientBatch], context: Context
@@ -58,7 +61,7 @@ class SessionService(KvService):
             session, token = first.open.session, first.open.token
         else:
             token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
-            session = await self._open_session(token, context)
+            session = await self._open_session(token, context, is_transient=first.open.is_transient)
         if session in self._readers:
             self._readers[session].cancel()
         stream = SessionStream(
@@ -76,6 +79,8 @@ class SessionService(KvService):
             async for responses in stream.responses(reader):
                 yield responses
                 del responses
+            if first.open.is_transient:
+                self._finished.append(session)
         finally:
             reader.cancel()
             if self._readers.get(session) is reader:
@@ -120,10 +125,12 @@ class SessionService(KvService):
             _hash_token(request.token), self._backend.store.session_token_hash(request.session)
         )
 
-    async def _open_session(self, token: bytes, context: Context) -> int:
+    async def _open_session(self, token: bytes, context: Context, *, is_transient: bool) -> int:
         """Open a session, however slow the leader is. A node without one fails, so that the client can try another."""
         with self.leader_monitor.fail_if_leaderless():
-            return await self._with_deadline(self._backend.open_session(_hash_token(token)), context)
+            replaces = self._finished.pop() if self._finished else 0
+            opening = self._backend.open_session(_hash_token(token), is_transient=is_transient, replaces=replaces)
+            return await self._with_deadline(opening, context)
 
 
 def _hash_token(token: bytes) -> bytes:

@@ -124,7 +124,7 @@ class WritePipeline:
 
     # Clients' sessions
 
-    def open_session(self, token_hash: bytes = b"") -> int:
+    def open_session(self, token_hash: bytes = b"", *, is_transient: bool = False, replaces: int = 0) -> int:
         """Propose a new session, and return the request id of the response, which is `SessionReady`."""
         request_id = self._next_open_request_id
         self._next_open_request_id += 1
@@ -134,6 +134,8 @@ class WritePipeline:
             incarnation=self._config.incarnation,
             number=request_id,
             token_hash=token_hash,  # the hash of the secret that a client needs to resume the session
+            is_transient=is_transient,
+            replaces=replaces,
         )
         self._opening[request_id] = write = Write(Entry(open_session=request))
         self.queue.add(write)

@@ -3,7 +3,7 @@
 import enum
 from dataclasses import dataclass, field
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, OpenRetrySession
 
 from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import logical_size
@@ -19,6 +19,7 @@ class _Outcome(enum.Enum):
 @dataclass(slots=True)
 class _Session:
     last_used_slot: int
+    is_transient: bool
     highest_sequence: int = 0
     evicted_through: int = 0
     """Responses at or below this sequence may be evicted."""
@@ -45,7 +46,7 @@ class SessionModel:
         if entry.session:
             return self._request(slot, entry, result)
         if entry.HasField("open_session"):
-            return self._open(slot, result)
+            return self._open(slot, entry.open_session, result)
         if entry.HasField("expire_sessions"):
             return self._expire(entry.expire_sessions.unused_since_slot, result)
         return None
@@ -62,13 +63,16 @@ class SessionModel:
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through
 
-    def _open(self, slot: int, result: CommandResult) -> str | None:
-        if len(self._sessions) >= self._limits.sessions_max:
-            del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_used_slot, id_))]
+    def _open(self, slot: int, request: OpenRetrySession, result: CommandResult) -> str | None:
+        if request.replaces in self._sessions and self._sessions[request.replaces].is_transient:
+            del self._sessions[request.replaces]
+        of_kind = [id_ for id_, session in self._sessions.items() if session.is_transient == request.is_transient]
+        if len(of_kind) >= (self._limits.transient_sessions_max if request.is_transient else self._limits.sessions_max):
+            del self._sessions[min(of_kind, key=lambda id_: (self._sessions[id_].last_used_slot, id_))]
         if not isinstance(result, RetrySessionOpened) or result.session <= self._newest_id:
             return f"expected a new session id above {self._newest_id}"
         self._newest_id = result.session
-        self._sessions[result.session] = _Session(slot)
+        self._sessions[result.session] = _Session(slot, request.is_transient)
         return None
 
     def _expire(self, unused_since: int, result: CommandResult) -> str | None:

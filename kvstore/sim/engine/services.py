@@ -152,7 +152,7 @@ class SimulatedNode(ClientRequests):
             case Entry() if request.session:
                 self._start_to_completion(call, partial(self._write_in_session, request))
             case Entry() if request.HasField("open_session"):
-                self._start_to_completion(call, self._open_session)
+                self._start_to_completion(call, partial(self._open_session, request))
             case Entry():
                 self.start(call, partial(self._write, request), call.respond)
             case RangeRequest():
@@ -177,8 +177,8 @@ class SimulatedNode(ClientRequests):
             return Failed(error.message)
         return Unknown(result.message) if isinstance(result, Rejection) and result.outcome_unknown else result
 
-    async def _open_session(self) -> Reply:
-        session = await self.open_session(token_hash=b"")
+    async def _open_session(self, entry: Entry) -> Reply:
+        session = await self.open_session(token_hash=b"", is_transient=entry.open_session.is_transient)
         self._checker.on_client_session_opened(session)
         return RetrySessionOpened(session)
 

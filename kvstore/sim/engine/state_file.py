@@ -95,7 +95,11 @@ class StateFile:
         return [
             f"{label}: {found}"
             for label, query, allowed in (
-                ("sessions", "SELECT count(*) FROM retry_sessions", limits.sessions_max),
+                (
+                    "sessions",
+                    "SELECT count(*) FROM retry_sessions",
+                    limits.sessions_max + limits.transient_sessions_max,
+                ),
                 (
                     "responses per session",
                     "SELECT max(number) FROM (SELECT count(*) AS number FROM responses GROUP BY session)",

@@ -189,7 +189,9 @@ class Worker:
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
-                reply = yield Attempt(self._node, OpenRetrySession(), self._timeout_s)
+                # About half of the sessions that follow a lost one are transient.
+                request = OpenRetrySession(is_transient=self._sequence % 2 == 1)
+                reply = yield Attempt(self._node, request, self._timeout_s)
                 if isinstance(reply, RetrySessionOpened):
                     self._session, self._sequence = reply.session, 0
                 else:

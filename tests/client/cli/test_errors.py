@@ -214,7 +214,7 @@ def test_table_escapes_unencodable_characters(cli):
 @pytest.mark.slow
 def test_http2_error_prints_only_one_line(cli):
     with raw_server(raw.go_away_with_error) as broken:
-        result = cli.run_process("--endpoints", broken.endpoint, "put", "a", "1")
+        result = cli.run_process("--endpoints", broken.endpoint, "role", "add", "a")
     assert (result.code, result.out) == (4, b"")
     error_line(result.err)  # asserts that there is exactly one line
 

@@ -158,10 +158,10 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
     RETRY_SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 1), (1, 2), (2, 1))])
     assert not file.exceeded_limits(LIMITS)
-    RETRY_SESSIONS.write(file.connection, [(3, 0, 3, 0, b"")])
+    RETRY_SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (3, 5)])
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 3), (4, 1))])
     found = file.exceeded_limits(LIMITS)
-    assert found == ["sessions: 3", "responses per session: 3", "orphaned responses: 1"]
+    assert found == ["sessions: 4", "responses per session: 3", "orphaned responses: 1"]
     # What a starting node finds in an empty database. These values pass the other checks of `on_start`.
     start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "rows_from_unapplied_slots": []}
     with pytest.raises(CheckFailed, match="Bounded resources"):

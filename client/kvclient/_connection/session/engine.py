@@ -103,6 +103,11 @@ class SessionEngine:
         return self._window.is_open
 
     @property
+    def is_idle(self) -> bool:
+        """Whether a stream is open and the server has answered all its requests."""
+        return self._window.is_open and not self._window.requests_in_flight
+
+    @property
     def has_queued_calls(self) -> bool:
         """Whether `take_batch` has anything to do."""
         return bool(self._queue or self._writes.retries or self._backoff.calls)

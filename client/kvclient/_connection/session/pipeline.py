@@ -111,8 +111,11 @@ class Pipeline:
 
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
+        if self._context.is_transient and self._engine.is_idle and self._stream is not None:
+            self._closing_tasks.add(start_task(self._stream.finish(self._context.connect_timeout_s)))
+            self._stream = None
         self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint, cause=Cause.CLIENT_CLOSED))
-        while self._closing_tasks:
+        if self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
 
     def _shut_down(self, failure: Failure, error: KvError | None = None) -> None:
@@ -199,6 +202,7 @@ class Pipeline:
     def _open(self, endpoint: str) -> "_SessionStream":
         request = self._engine.open_request(self.loop.time())
         request.open.cluster_id = self._context.cluster.id
+        request.open.is_transient = self._context.is_transient
         return _SessionStream(
             self,
             endpoint,
@@ -227,7 +231,7 @@ class Pipeline:
             return
         addresses = self._context.allowed_addresses(leader.client_urls)
         target = self._selector.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
-        if target is not None:
+        if target is not None and not self._context.is_transient:
             self._leader_stream = self._open(target)
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
@@ -363,6 +367,12 @@ class _SessionStream:
             The failure, which is made retryable if a stale token caused it.
         """
         return self._pool.discard_suspect_token_or_connection(self._rpc, failure)
+
+    async def finish(self, timeout_s: float) -> None:
+        """Half-close the RPC, and give the server `timeout_s` to note that before the connection goes."""
+        self._rpc.send(b"", is_last=True)
+        await asyncio.wait([self._task], timeout=timeout_s)
+        await asyncio.wait([self.stop()])
 
     def stop(self) -> "asyncio.Task[None]":
         """Cancel the RPC and return its task, which will finish shortly."""

@@ -96,9 +96,9 @@ async def test_lock_keeps_its_lease_if_each_unary_request_arrives_twice(virtual_
 async def test_unary_write_with_a_ttl_keeps_its_lease_if_the_response_is_lost(virtual_cluster, monkeypatch):
     send = ConnectionManager._send
 
-    async def lose_the_response(connections, call, attempt, **options):
-        response = await send(connections, call, attempt, **options)
-        return Failure(Code.UNAVAILABLE, "reset", attempt.endpoint) if call.method.endswith("/Txn") else response
+    async def lose_the_response(connections, call, endpoint, timeout_s, **options):
+        response = await send(connections, call, endpoint, timeout_s, **options)
+        return Failure(Code.UNAVAILABLE, "reset", endpoint) if call.method.endswith("/Txn") else response
 
     monkeypatch.setattr(ConnectionManager, "_send", lose_the_response)
     async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client:

@@ -22,9 +22,9 @@ from typing import Any, Final, TypeVar
 from kvclient._connection import process
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
+from kvclient._connection.failover import BACKOFF_MAX_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
-from kvclient._connection.retry import BACKOFF_MAX_S
 from kvclient._connection.session.pending import PendingCall
 from kvclient._connection.session.pipeline import StreamUnsupported
 from kvclient.errors import ClientClosed, Code, KvError, UnknownOutcome

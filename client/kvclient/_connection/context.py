@@ -4,7 +4,6 @@ import random
 import socket
 from collections.abc import Callable, Iterable
 
-from kvclient._connection.clock import monotonic
 from kvclient._connection.credentials import Credentials
 from kvclient._connection.endpoints import (
     DEFAULT_ENDPOINTS,
@@ -14,7 +13,8 @@ from kvclient._connection.endpoints import (
     try_parse_endpoint,
     url_scheme,
 )
-from kvclient._connection.retry import Failure, RetryState, cluster_change_failure, to_error, validate_timeout
+from kvclient._connection.failover import Failover
+from kvclient._connection.retry import Failure, cluster_change_failure, to_error, validate_timeout
 from kvclient.model.arguments import Duration, to_seconds
 from kvclient.model.results import Member
 
@@ -156,16 +156,8 @@ class ClientContext:
         """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
-    def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: Duration | None) -> RetryState:
-        return RetryState(
-            is_read=is_read,
-            is_idempotent=is_idempotent,
-            endpoints=self.endpoints,
-            first_index=self.preferred_endpoint_index,
-            timeout_s=self.timeout_or_default(timeout_s),
-            now=monotonic(),
-            rng=self.rng,
-        )
+    def new_failover(self) -> Failover:
+        return Failover(self.endpoints, first_index=self.preferred_endpoint_index, rng=self.rng)
 
 
 def remaining_s(deadline: float, now: float) -> float:

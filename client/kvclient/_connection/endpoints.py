@@ -1,13 +1,10 @@
-"""Parses endpoints, and chooses the one to connect to next."""
+"""Parses endpoints, and chooses among a leader's addresses."""
 
 import ipaddress
 import os
-import random
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final
-
-from kvclient._connection.retry import backoff_delay_s
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)  # this very object means that the user has named none
@@ -94,39 +91,16 @@ def is_host_name(endpoint: str) -> bool:
     return "%" in endpoint  # in a link-local address such as fe80::1%eth0, the interface name needs resolving
 
 
-class EndpointSelector:
-    """Chooses the endpoint for the next connection, starting at `first_index`.
+class LeaderHints:
+    """Chooses among the leader's advertised addresses, which servers send because connecting there saves a hop.
 
-    Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
-    advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the
-    client's network or belong to another node, so a hint that did not work is ignored for a while.
+    One may be unreachable from the client's network or belong to another node, so after a failure it is ignored for a
+    while.
     """
 
-    def __init__(self, endpoints: Sequence[str], *, first_index: int, rng: random.Random) -> None:
+    def __init__(self, endpoints: Sequence[str]) -> None:
         self._endpoints = endpoints
-        self.index = first_index % len(endpoints)
-        self._rng = rng
-        self._failures = 0
         self._bad_hints: dict[str, float] = {}  # for each address, the time until which it is ignored
-
-    @property
-    def endpoint(self) -> str:
-        """The endpoint to connect to next."""
-        return self._endpoints[self.index % len(self._endpoints)]  # the list can shrink
-
-    def on_connected(self, endpoint: str) -> None:
-        """Prefer `endpoint` and reset the backoff."""
-        self._failures = 0
-        if endpoint in self._endpoints:
-            self.index = self._endpoints.index(endpoint)
-
-    def on_failure(self, endpoint: str) -> float:
-        """Advance past a failed endpoint and return the seconds to wait before reconnecting."""
-        self._failures += 1
-        if endpoint == self.endpoint:
-            self.index = (self.index + 1) % len(self._endpoints)
-        rounds = self._failures // len(self._endpoints)
-        return backoff_delay_s(self._rng, rounds - 1) if rounds else 0.0
 
     def choose_leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
         """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""

@@ -11,7 +11,6 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
@@ -22,10 +21,11 @@ from kvclient._connection.calls import Call
 from kvclient._connection.clock import monotonic
 from kvclient._connection.contention import Contention
 from kvclient._connection.context import ClientContext, remaining_s
+from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool, timeout_header
 from kvclient._connection.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
-from kvclient._connection.retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
+from kvclient._connection.retry import Failure, is_stale_token, parse_new_cluster_id, to_error
 from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
 from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
@@ -176,9 +176,6 @@ class ConnectionManager:
     ) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
 
-        A slow attempt that may be repeated keeps running while the next endpoint is tried, and its answer counts. No
-        further endpoint is tried while a large request or response is moving.
-
         Args:
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
@@ -195,41 +192,34 @@ class ConnectionManager:
             return await self._run_with_separate_grants(call, timeout_s, is_idempotent=is_idempotent)
         cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
-        retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
-        attempt = retries.first_attempt()
-        running: dict[asyncio.Task[bytes | Failure], str] = {}  # the unanswered attempts and their endpoints
-        streams: list[Stream] = []  # of those attempts
-        is_safe_to_retry = call.is_read or is_idempotent
-        send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=is_safe_to_retry)
+        request = Request.READ if call.is_read else Request.IDEMPOTENT_WRITE if is_idempotent else Request.WRITE
+        deadline = monotonic() + self.context.timeout_or_default(timeout_s)
+        failover, hedge = self.context.new_failover(), _Hedge(self.context.stall_timeout_s)
+        may_repeat = request is not Request.WRITE
+        send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=may_repeat)
         try:
             while True:
-                if attempt.backoff_s:
-                    await asyncio.sleep(attempt.backoff_s)
-                if running or (is_safe_to_retry and len(self.context.endpoints) > 1):
-                    until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, monotonic()))
-                    running[asyncio.create_task(send(until_deadline, on_open=streams.append))] = attempt.endpoint
-                    response, attempt = await _first_response(running, attempt, streams, self.context.stall_timeout_s)
-                else:  # the attempt has all the remaining time
-                    response = await send(attempt)
-                result = _decode(call, response, attempt.endpoint)
+                endpoint, left_s = failover.endpoint, remaining_s(deadline, monotonic())
+                if hedge.running or (may_repeat and len(self.context.endpoints) > 1):
+                    attempt = send(endpoint, left_s, on_open=hedge.streams.append)
+                    response, endpoint = await hedge.race(attempt, endpoint, left_s / failover.untried_count)
+                else:
+                    response = await send(endpoint, left_s)
+                result = _decode(call, response, endpoint)
                 if not isinstance(result, Failure):
-                    if call.needs_leader and isinstance(response, bytes):
-                        # etcd ignores `required_id`, so check here which cluster answered. Only a read fails on a
-                        # mismatch, because a write has been applied by now.
-                        expected = required_id if call.is_read else 0
-                        cluster.record_and_check_id(
-                            _parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected
-                        )
-                    return result
+                    break
                 # If the call was refused because the server is in another cluster, remember that cluster's id.
-                cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
-                attempt = retries.next_attempt(result, now=monotonic())
+                cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=endpoint)
+                await asyncio.sleep(failover.on_failure(result, request, left_s=deadline - monotonic()))
         finally:
-            self.context.preferred_endpoint_index = retries.preferred_endpoint_index
-            if running:
-                for task in running:
-                    task.cancel()
-                await asyncio.gather(*running, return_exceptions=True)
+            self.context.preferred_endpoint_index = failover.index
+            await hedge.cancel()
+        if call.needs_leader and isinstance(response, bytes):
+            # etcd ignores `required_id`, so check here which cluster answered. Only a read fails on a mismatch,
+            # because a write has been applied by now.
+            expected = required_id if call.is_read else 0
+            cluster.record_and_check_id(_parse_cluster_id(response), endpoint=endpoint, expected=expected)
+        return result
 
     async def grant_lease(
         self, lease_id: int, ttl_s: int, timeout_s: Duration | None, *, ends_with_keys: bool = False
@@ -277,15 +267,16 @@ class ConnectionManager:
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
         """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once."""
         deadline = monotonic() + timeout_s
-        response = await self._send(call, Attempt(endpoint, timeout_s=timeout_s))
+        response = await self._send(call, endpoint, timeout_s)
         if isinstance(response, Failure) and is_stale_token(response):
-            response = await self._send(call, Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
+            response = await self._send(call, endpoint, remaining_s(deadline, monotonic()))
         return _decode(call, response, endpoint)
 
     async def _send(
         self,
         call: Call[T],
-        attempt: Attempt,
+        endpoint: str,
+        timeout_s: float,
         *,
         cluster_id: int = 0,
         can_fail_over: bool = False,
@@ -302,13 +293,13 @@ class ConnectionManager:
             metadata += (("kvstore-error-details", "true"),)
         if cluster_id:
             metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
-        pool, deadline = self.pool(), monotonic() + attempt.timeout_s
+        pool, deadline = self.pool(), monotonic() + timeout_s
         stream = await pool.open(
-            attempt.endpoint,
+            endpoint,
             call.method,
-            (*metadata, timeout_header(attempt.timeout_s)),
+            (*metadata, timeout_header(timeout_s)),
             is_safe_to_retry=is_safe_to_retry,
-            timeout_s=attempt.timeout_s,
+            timeout_s=timeout_s,
             can_fail_over=can_fail_over,
         )
         if isinstance(stream, Failure):
@@ -375,19 +366,30 @@ def _parse_cluster_id(response: bytes) -> int:
     return LeaseRevokeResponse.FromString(response).header.cluster_id
 
 
-async def _first_response(
-    running: dict[asyncio.Task[bytes | Failure], str], newest: Attempt, streams: list[Stream], stall_timeout_s: float
-) -> tuple[bytes | Failure, Attempt]:
-    """Remove the first of the `running` attempts to finish, and return its outcome.
+class _Hedge:
+    """The attempts of a call that may be repeated. A slow one keeps running beside the next, and its answer counts."""
 
-    Time out when `newest` would, but not before the attempts' `streams` have stood still for `stall_timeout_s`.
-    """
-    wait_s = newest.timeout_s
-    while not (done := (await asyncio.wait(running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED))[0]):
-        advanced_at = max((stream.advanced_at for stream in streams), default=-math.inf)
-        wait_s = advanced_at + min(stall_timeout_s, newest.timeout_s) - asyncio.get_running_loop().time()
-        if wait_s <= 0:
-            return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", newest.endpoint), newest
-    # If several have finished, prefer one that succeeded.
-    task = min(done, key=lambda task: isinstance(task.result(), Failure))
-    return task.result(), replace(newest, endpoint=running.pop(task))
+    def __init__(self, stall_timeout_s: float) -> None:
+        self.running: dict[asyncio.Task[bytes | Failure], str] = {}  # with their endpoints
+        self.streams: list[Stream] = []
+        self._stall_timeout_s = stall_timeout_s
+
+    async def race(
+        self, attempt: Coroutine[Any, Any, bytes | Failure], endpoint: str, timeout_s: float
+    ) -> tuple[bytes | Failure, str]:
+        """Add an attempt, and return the first outcome and its endpoint. A moving message extends the timeout."""
+        self.running[asyncio.create_task(attempt)] = endpoint
+        wait_s = timeout_s
+        while not (done := (await asyncio.wait(self.running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED))[0]):
+            advanced_at = max((stream.advanced_at for stream in self.streams), default=-math.inf)
+            wait_s = advanced_at + min(self._stall_timeout_s, timeout_s) - asyncio.get_running_loop().time()
+            if wait_s <= 0:
+                return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint), endpoint
+        # If several have finished, prefer one that succeeded.
+        task = min(done, key=lambda task: isinstance(task.result(), Failure))
+        return task.result(), self.running.pop(task)
+
+    async def cancel(self) -> None:
+        for task in self.running:
+            task.cancel()
+        await asyncio.gather(*self.running, return_exceptions=True)

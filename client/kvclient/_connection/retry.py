@@ -1,9 +1,4 @@
-"""Retry policy for unary RPCs and the mapping from gRPC statuses to errors, without I/O.
-
-A read is retried until its deadline after connection failures, and once per endpoint after server errors. A write is
-retried only if it definitely was not and will not be applied: either it was never sent, or the server reports that it
-did not propose it. A rejection by the server is final. Any other failure of a write, such as a timeout, a broken
-connection or a leader change, is an `UnknownOutcome`. Only an idempotent write is retried after such a failure.
+"""What a failed attempt proves for a retry, and the mapping from gRPC statuses to errors. `failover` acts on that.
 
 The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
 UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing without the server's message.
@@ -11,19 +6,13 @@ UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing without the server
 
 import enum
 import re
-from collections.abc import Sequence
 from dataclasses import dataclass
-from random import Random
 
 from kvclient import errors
 from kvclient.errors import Code, KvError
 from kvclient.model.arguments import Duration, to_seconds
 
 TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
-
-BACKOFF_INITIAL_S = 0.02
-BACKOFF_MAX_S = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
-WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
 CLOSED_DURING_CALL = "the client was closed during the call"
 
@@ -49,7 +38,7 @@ _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     **dict.fromkeys(STALE_TOKEN_MESSAGES, errors.Unauthenticated),
 }
 
-# Codes with which a server rejects a request. Proxies also use two of them: see `_is_rejection`.
+# Codes with which a server rejects a request. Proxies also use two of them: see `is_rejection`.
 _REJECTIONS: dict[Code, type[KvError]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
     Code.NOT_FOUND: errors.NotFound,
@@ -62,7 +51,7 @@ _REJECTIONS: dict[Code, type[KvError]] = {
     Code.UNIMPLEMENTED: errors.Unsupported,
 }
 
-_CONNECTION_FAILURES: dict[Code, type[KvError]] = {
+CONNECTION_FAILURES: dict[Code, type[KvError]] = {
     Code.UNAVAILABLE: errors.Unavailable,
     Code.DEADLINE_EXCEEDED: errors.DeadlineExceeded,
 }
@@ -96,37 +85,6 @@ def to_error_code(number: int) -> Code:
     return Code(number) if Code.OK < number <= max(Code) else Code.UNKNOWN
 
 
-class Retry(enum.Enum):
-    """Where a failed request may be retried."""
-
-    NEVER = enum.auto()
-    UNTRIED_ENDPOINT = enum.auto()
-    ANY_ENDPOINT = enum.auto()
-
-
-@dataclass(frozen=True, slots=True)
-class RetryDecision:
-    """How to handle a failed attempt. `error` is raised if no retry is allowed or no time is left."""
-
-    retry: Retry
-    switch_endpoint: bool
-    error: KvError
-
-
-def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
-    error = to_error(failure)
-    if _is_rejection(failure):
-        return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
-    if is_read or not failure.maybe_processed:
-        if failure.cause is Cause.CLIENT_CLOSED:
-            return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
-        retry = Retry.ANY_ENDPOINT if failure.code in _CONNECTION_FAILURES else Retry.UNTRIED_ENDPOINT
-        return RetryDecision(retry, switch_endpoint=True, error=error)
-    if _not_proposed(failure):
-        return RetryDecision(Retry.ANY_ENDPOINT, switch_endpoint=True, error=error)
-    return RetryDecision(Retry.NEVER, switch_endpoint=True, error=failure.as_error(errors.UnknownOutcome))
-
-
 def to_error(failure: Failure) -> KvError:
     """Map a failure to an exception, without considering whether a write may have been applied."""
     if failure.message == UNKNOWN_OPERATION:
@@ -145,7 +103,7 @@ def _specific_error_type(failure: Failure) -> type[KvError] | None:
         return errors.AuthenticationFailed
     if failure.cause is Cause.TLS_HANDSHAKE:
         return errors.TlsError
-    if _is_no_leader(failure):
+    if failure.code is Code.UNAVAILABLE and failure.message.startswith(NO_LEADER):
         return errors.NoLeader
     if failure.cause is Cause.CLIENT_CLOSED:
         return errors.ClientClosed
@@ -153,9 +111,9 @@ def _specific_error_type(failure: Failure) -> type[KvError] | None:
 
 
 def _error_type_by_code(failure: Failure) -> type[KvError]:
-    if failure.code in _CONNECTION_FAILURES:
-        return _CONNECTION_FAILURES[failure.code]
-    if _is_rejection(failure):
+    if failure.code in CONNECTION_FAILURES:
+        return CONNECTION_FAILURES[failure.code]
+    if is_rejection(failure):
         return _REJECTIONS[failure.code]
     return errors.ServerFailed
 
@@ -182,7 +140,7 @@ def is_stale_token(failure: Failure) -> bool:
 
 def is_access_denied(failure: Failure) -> bool:
     """Return whether the server rejected the client's credentials, as every other server would."""
-    return _is_rejection(failure) and isinstance(to_error(failure), errors.Unauthenticated | errors.PermissionDenied)
+    return is_rejection(failure) and isinstance(to_error(failure), errors.Unauthenticated | errors.PermissionDenied)
 
 
 def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure:
@@ -202,19 +160,14 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
     return earlier if earlier is not None and rank(earlier) > rank(later) else later
 
 
-def _is_no_leader(failure: Failure) -> bool:
-    return failure.code is Code.UNAVAILABLE and failure.message.startswith(NO_LEADER)
+def leaves_write_in_doubt(failure: Failure) -> bool:
+    """Return whether a write may be applied: it was sent, and the server has not reported that it refused it."""
+    # The code alone does not prove that: "request timed out" and "leader changed" are also UNAVAILABLE.
+    is_unproposed = failure.code is Code.UNAVAILABLE and failure.message.startswith((NO_LEADER, NOT_PROPOSED))
+    return failure.maybe_processed and not is_unproposed and not is_rejection(failure)
 
 
-def _not_proposed(failure: Failure) -> bool:
-    """Return whether the server reports that it did not propose the write.
-
-    The code alone does not prove that: "request timed out" and "leader changed" are also UNAVAILABLE.
-    """
-    return failure.code is Code.UNAVAILABLE and failure.message.startswith((NO_LEADER, NOT_PROPOSED))
-
-
-def _is_rejection(failure: Failure) -> bool:
+def is_rejection(failure: Failure) -> bool:
     if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
         # The size error means that the server discarded an oversized request. It cannot refer to the response to an
         # applied write, because the client has no receive limit. The "r" is left out because some gRPC libraries
@@ -225,83 +178,9 @@ def _is_rejection(failure: Failure) -> bool:
     return failure.code in _REJECTIONS
 
 
-def backoff_delay_s(rng: Random, retries: int) -> float:
-    """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
-    return rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))
-
-
 def validate_timeout(timeout: Duration) -> float:
     """Return `timeout` in seconds, raising ValueError if it is out of range."""
     timeout_s = to_seconds(timeout)
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, got {timeout_s!r}")
     return timeout_s
-
-
-@dataclass(frozen=True, slots=True)
-class Attempt:
-    """One attempt of a call: sleep for `backoff_s`, then send to `endpoint` with a timeout of `timeout_s`."""
-
-    endpoint: str
-    timeout_s: float
-    backoff_s: float = 0.0
-
-
-class RetryState:
-    """Schedules the attempts of one call, starting with the endpoint at `first_index`.
-
-    A write attempt gets all the remaining time, because timing out early would make its outcome unknown. An attempt
-    of a read or an idempotent write gets only a share of that time before the next one starts, so that an unresponsive
-    endpoint leaves time for the others.
-    """
-
-    def __init__(
-        self,
-        *,
-        is_read: bool,
-        endpoints: Sequence[str],
-        first_index: int,
-        timeout_s: float,
-        now: float,
-        rng: Random,
-        is_idempotent: bool = False,
-    ) -> None:
-        self._is_idempotent = is_idempotent
-        self._is_read = is_read
-        self._endpoints = endpoints
-        self.preferred_endpoint_index = first_index % len(endpoints)  # also for the client's next call
-        self.deadline = now + timeout_s
-        self._rng = rng
-        self._failure_count = 0
-        self._started_at = now
-        self._failure_to_report: Failure | None = None
-        self._unknown_outcome: KvError | None = None  # set once an attempt of an idempotent write may have been applied
-
-    def first_attempt(self) -> Attempt:
-        return self._attempt(backoff_s=0.0, now=self._started_at)
-
-    def next_attempt(self, failure: Failure, *, now: float) -> Attempt:
-        """Return the next attempt, or raise a `KvError` if no retry is allowed or no time is left."""
-        decision = decide_retry(failure, is_read=self._is_read)
-        if decision.switch_endpoint:
-            self.preferred_endpoint_index = (self.preferred_endpoint_index + 1) % len(self._endpoints)
-        self._failure_count += 1
-        tried_all = self._failure_count >= len(self._endpoints)
-        was_closed = failure.cause is Cause.CLIENT_CLOSED
-        if self._is_idempotent and isinstance(decision.error, errors.UnknownOutcome) and not was_closed:
-            self._unknown_outcome = decision.error
-        elif self._unknown_outcome and isinstance(decision.error, errors.ClusterChanged):
-            raise failure.as_error(errors.ClusterChangedUnknownOutcome)
-        elif decision.retry is Retry.NEVER or (decision.retry is Retry.UNTRIED_ENDPOINT and tried_all):
-            raise decision.error
-        self._failure_to_report = more_informative_failure(self._failure_to_report, failure)
-        spare_s = self.deadline - now - (0.0 if self._is_read else WRITE_RETRY_MARGIN_S)
-        if spare_s < BACKOFF_INITIAL_S:
-            raise self._unknown_outcome or to_error(self._failure_to_report)
-        return self._attempt(backoff_s=min(backoff_delay_s(self._rng, self._failure_count - 1), spare_s / 2), now=now)
-
-    def _attempt(self, *, backoff_s: float, now: float) -> Attempt:
-        remaining_s = self.deadline - now - backoff_s
-        untried = max(1, len(self._endpoints) - self._failure_count)
-        timeout_s = remaining_s / untried if self._is_read or self._is_idempotent else remaining_s
-        return Attempt(self._endpoints[self.preferred_endpoint_index], backoff_s=backoff_s, timeout_s=timeout_s)

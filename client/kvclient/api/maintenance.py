@@ -20,12 +20,12 @@ from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
-from kvclient._connection.endpoints import EndpointSelector
+from kvclient._connection.failover import Request
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import run_in_thread
-from kvclient._connection.retry import Failure, decide_retry, more_informative_failure, to_error
+from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
 from kvclient.api.history import Moment, to_revision
-from kvclient.errors import Code, FutureRevision, NoLeader
+from kvclient.errors import Code, FutureRevision, NoLeader, UnknownOutcome
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
@@ -69,17 +69,12 @@ class _TrailingDigest:
 
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
     """Download a snapshot from the first endpoint that can provide one, and return its size."""
-    context = connections.context
-    selector = EndpointSelector(context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng)
-    # The deadline limits only retries. It neither interrupts a download nor keeps an endpoint from being tried once.
-    deadline = monotonic() + context.timeout_s
-    reported = None
-    while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
-        reported = more_informative_failure(reported, result)
-        backoff_s = selector.on_failure(selector.endpoint)  # moves to the next endpoint; no backoff until all fail
-        if backoff_s and (reported.code is not Code.UNAVAILABLE or monotonic() + backoff_s >= deadline):
-            raise to_error(reported)
-        await asyncio.sleep(backoff_s)
+    failover, deadline = connections.context.new_failover(), monotonic() + connections.context.timeout_s
+    while isinstance(result := await _download_from(connections, failover.endpoint, file, progress), Failure):
+        if failover.untried_count > 1:  # each endpoint is tried once, whatever the time and the others' answers
+            failover.on_failure(result, Request.STREAM)
+        else:
+            await asyncio.sleep(failover.on_failure(result, Request.READ, left_s=deadline - monotonic()))
         file.seek(0)
         file.truncate()
     return result
@@ -314,7 +309,6 @@ class AsyncMaintenance:
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
         if isinstance(result, Failure):
-            # Nothing is retried here. `decide_retry` is called only for its error, which is `UnknownOutcome` if a write
-            # may have been applied.
-            raise decide_retry(result, is_read=call.is_read).error
+            is_in_doubt = not call.is_read and leaves_write_in_doubt(result)
+            raise result.as_error(UnknownOutcome) if is_in_doubt else to_error(result)
         return result

@@ -20,7 +20,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
-from kvclient._connection.endpoints import EndpointSelector
+from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import (
@@ -30,11 +30,6 @@ from kvclient._connection.retry import (
     TOO_EXPENSIVE_MESSAGE,
     Cause,
     Failure,
-    Retry,
-    decide_retry,
-    is_access_denied,
-    more_informative_failure,
-    to_error,
 )
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.model.arguments import Duration, to_wait_s
@@ -198,15 +193,12 @@ class _WatchTask:
         context = connections.context
         self._connections = connections
         self._cursor = cursor
-        self._selector = EndpointSelector(
-            context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
-        )
+        self._failover = context.new_failover()
         # How long to wait for a server's first response before trying another server.
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
         self._batch: _EventBatch | None = None  # the response that has been read ahead
         self._error: KvError | None = None
-        self._failure_to_report: Failure | None = None
         self._created_revision = max(0, cursor.next_revision - 1)  # the cursor may move on before `wait_created` wakes
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
@@ -287,13 +279,13 @@ class _WatchTask:
                     cursor.next_revision = await cursor.look_up_start() + 1
                 cursor.cluster_id = self._connections.context.cluster.id
             while True:
-                endpoint, started_at = self._selector.endpoint, loop.time()
+                endpoint, started_at = self._failover.endpoint, loop.time()
                 failure = await self._read_stream(endpoint)
                 if loop.time() - started_at > _STABLE_STREAM_S:
-                    self._selector.on_connected(endpoint)
-                backoff_s = self._selector.on_failure(endpoint)
-                self._raise_if_fatal(failure)
-                await asyncio.sleep(self._cap_to_create_deadline(backoff_s))
+                    self._failover.on_connected(endpoint)
+                request = Request.STREAM if cursor.is_created else Request.READ
+                left_s = self._cap_to_create_deadline(math.inf)
+                await asyncio.sleep(self._failover.on_failure(failure, request, left_s=left_s))
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:
@@ -315,16 +307,6 @@ class _WatchTask:
         """Shorten a wait so that it ends by the deadline for creating the watch."""
         left_s = self._create_deadline - asyncio.get_running_loop().time()
         return duration_s if self._cursor.is_created else min(duration_s, left_s)
-
-    def _raise_if_fatal(self, failure: Failure) -> None:
-        # A running watch fails over even after a rejection: this server may be overloaded or outdated.
-        if self._cursor.is_created and not is_access_denied(failure):
-            return
-        if decide_retry(failure, is_read=True).retry is Retry.NEVER:
-            raise to_error(failure)
-        self._failure_to_report = more_informative_failure(self._failure_to_report, failure)
-        if asyncio.get_running_loop().time() >= self._create_deadline:
-            raise to_error(self._failure_to_report)
 
     async def _read_stream(self, endpoint: str) -> Failure:
         pool, timeout_s = self._connections.pool(), self._cap_to_create_deadline(math.inf)

@@ -5,7 +5,6 @@ import json
 import pytest
 from kvclient import Client, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from kvclient._connection.context import ClientContext
-from kvclient._connection.endpoints import EndpointSelector
 from kvclient.types import Member
 
 from tests.client.cli.runner import CliRunner, error_line
@@ -89,11 +88,11 @@ def test_refresh_keeps_proxies_and_drops_departed_members():
     )
     assert context.endpoints == ["a:1", "proxy:1", "b:1"]
     context.preferred_endpoint_index = 2  # the index of "b:1"
-    selector = EndpointSelector(context.endpoints, first_index=2, rng=context.rng)
+    failover = context.new_failover()
     context.update_endpoints([member_at("b:1")])
     context.update_endpoints([])
     assert (context.endpoints, context.preferred_endpoint_index) == (["proxy:1", "b:1"], 1)
-    assert selector.endpoint in context.endpoints
+    assert failover.endpoint in context.endpoints
 
 
 @pytest.mark.parametrize("interval", [0, -1, float("nan")])

@@ -4,53 +4,19 @@ A *hint* is a leader address that a server advertises. A bad hint is one that di
 That time is shorter if the address is also one of the configured endpoints.
 """
 
-from random import Random
-
 import pytest
 from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import (
     BAD_CONFIGURED_HINT_TTL_S,
     BAD_HINT_TTL_S,
     BAD_HINTS_MAX,
-    EndpointSelector,
+    LeaderHints,
     parse_endpoints,
 )
 
 
-def make_selector(*endpoints: str, first_index: int = 0) -> EndpointSelector:
-    return EndpointSelector(endpoints, first_index=first_index, rng=Random(1))
-
-
-def test_backoff_starts_once_every_endpoint_has_failed():
-    selector = make_selector("a:1", "b:1", "c:1")
-    visited, backoffs = [], []
-    for _ in range(30):
-        visited.append(selector.endpoint)
-        backoffs.append(selector.on_failure(selector.endpoint))
-    assert visited[:4] == ["a:1", "b:1", "c:1", "a:1"]
-    assert backoffs[:2] == [0.0, 0.0]
-    assert 0.01 <= backoffs[2] <= 0.02
-    assert 0.02 <= backoffs[5] <= 0.04
-    assert 0.125 <= backoffs[-1] <= 0.25, "the backoff is capped"
-    selector.on_connected("b:1")
-    assert (selector.endpoint, selector.on_failure("b:1"), selector.endpoint) == ("b:1", 0.0, "c:1")
-
-
-def test_failure_of_an_unconfigured_address_does_not_change_the_next_endpoint():
-    selector = make_selector("a:1", "b:1")
-    assert selector.on_failure("elsewhere:1") == 0.0
-    assert selector.endpoint == "a:1"
-
-
-def test_single_endpoint_is_retried_after_backoff():
-    selector = make_selector("a:1")
-    assert selector.on_failure("a:1") > 0
-    assert selector.endpoint == "a:1"
-
-
 def test_leader_address_selection():
-    selector = make_selector("a:1", "b:1", first_index=1)
-    assert selector.index == 1
+    selector = LeaderHints(["a:1", "b:1"])
 
     def select(*urls: str, now: float = 0.0) -> str | None:
         """Return the address that a client connected to "a:1" switches to if the leader advertises `urls`."""
@@ -70,7 +36,7 @@ def test_leader_address_selection():
 
 def test_bad_hints_are_bounded():
     """The selector remembers only a limited number of advertised leader addresses that did not work."""
-    selector = make_selector("a:1")
+    selector = LeaderHints(["a:1"])
     for number in range(10_000):
         selector.mark_bad_leader_address(f"h{number}:1", now=0.0)
     assert len(selector._bad_hints) <= BAD_HINTS_MAX

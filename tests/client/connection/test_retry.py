@@ -1,4 +1,4 @@
-"""The retry policy for unary RPCs: classification of gRPC statuses, error types, and scheduling of attempts."""
+"""The retry policy: classification of gRPC statuses, error types, and scheduling of attempts."""
 
 import copy
 import pickle
@@ -20,21 +20,19 @@ from kvclient import (
     Unavailable,
     UnknownOutcome,
 )
+from kvclient._connection.failover import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Failover, Request, Step, next_step
 from kvclient._connection.retry import (
-    BACKOFF_INITIAL_S,
-    BACKOFF_MAX_S,
     TIMEOUT_MAX_S,
-    Attempt,
     Cause,
     Failure,
-    Retry,
-    RetryState,
-    decide_retry,
+    cluster_change_failure,
     more_informative_failure,
+    to_error,
     validate_timeout,
 )
 from kvclient.errors import (
     AlreadyExists,
+    ClusterChangedUnknownOutcome,
     Code,
     FutureRevision,
     NoLeader,
@@ -47,11 +45,14 @@ from kvclient.errors import (
 
 TEXT = "etcdserver: some text"
 
+# The steps before and after all endpoints have failed.
+ANY_ENDPOINT, UNTRIED_ENDPOINT, NEVER = (Step.RETRY, Step.RETRY), (Step.RETRY, Step.FAIL), (Step.FAIL, Step.FAIL)
+
 # Each pair says where a read and a write, respectively, may be retried.
-NOT_APPLIED = (Retry.ANY_ENDPOINT, Retry.ANY_ENDPOINT)
-TRANSIENT = (Retry.ANY_ENDPOINT, Retry.NEVER)
-SERVER_ERROR = (Retry.UNTRIED_ENDPOINT, Retry.NEVER)
-FINAL = (Retry.NEVER, Retry.NEVER)
+NOT_APPLIED = (ANY_ENDPOINT, ANY_ENDPOINT)
+TRANSIENT = (ANY_ENDPOINT, NEVER)
+SERVER_ERROR = (UNTRIED_ENDPOINT, NEVER)
+FINAL = (NEVER, NEVER)
 FUTURE_REVISION = "etcdserver: mvcc: required revision is a future revision"
 
 # (code, message, retries, error for a read, error for a write)
@@ -96,23 +97,42 @@ CASES = [
 ]
 
 
+def steps(failure: Failure, request: Request) -> tuple[Step, ...]:
+    return tuple(next_step(failure, request, has_tried_all=each, left_s=1.0) for each in (False, True))
+
+
+def new_failover(first_index: int = 0) -> Failover:
+    return Failover(("a:1", "b:2", "c:3"), first_index=first_index, rng=Random(7))
+
+
+def last_error(failover: Failover, failure: Failure, request: Request, left_s: float = 0.0) -> KvError:
+    with pytest.raises(KvError) as raised:
+        failover.on_failure(failure, request, left_s=left_s)
+    return raised.value
+
+
 @pytest.mark.parametrize("row", CASES, ids=lambda row: f"{row[0].value}: {row[1]}")
 def test_failure_classification(row):
     code, text, (read_retry, write_retry), read_error, write_error = row
-    for is_read, retry, kind in ((True, read_retry, read_error), (False, write_retry, write_error)):
-        decision = decide_retry(Failure(code, text, "host:1"), is_read=is_read)
-        assert decision.retry is retry
-        assert type(decision.error) is kind
-        assert (decision.error.code, decision.error.message, decision.error.endpoint) == (code, text, "host:1")
-        keeps_endpoint = isinstance(decision.error, RequestRejected | ClientClosed)
-        assert decision.switch_endpoint is not keeps_endpoint
+    failure = Failure(code, text, "a:1")
+    for request, retry, kind in (
+        (Request.READ, read_retry, read_error),
+        (Request.WRITE, write_retry, write_error),
+        (Request.IDEMPOTENT_WRITE, ANY_ENDPOINT if write_error is UnknownOutcome else write_retry, write_error),
+    ):
+        failover = new_failover()
+        error = last_error(failover, failure, request)
+        assert steps(failure, request) == retry
+        assert (type(error), error.code, error.message, error.endpoint) == (kind, code, text, "a:1")
+        assert failover.endpoint == ("a:1" if isinstance(error, RequestRejected) else "b:2")
+    is_denied = read_error in (PermissionDenied, Unauthenticated)
+    assert steps(failure, Request.STREAM) == (NEVER if is_denied else ANY_ENDPOINT)
 
 
-def test_call_of_a_closed_client_is_not_retried():
-    failure = Failure(Code.CANCELLED, "any text", "host:1", cause=Cause.CLIENT_CLOSED)
-    decisions = [decide_retry(failure, is_read=is_read) for is_read in (True, False)]
-    assert [type(decision.error) for decision in decisions] == [ClientClosed, UnknownOutcome]
-    assert {decision.retry for decision in decisions} == {Retry.NEVER}
+@pytest.mark.parametrize("kind", Request)
+def test_call_of_a_closed_client_is_not_retried(kind):
+    failure = Failure(Code.CANCELLED, "any text", "a:1", cause=Cause.CLIENT_CLOSED)
+    assert type(last_error(new_failover(), failure, kind, 5.0)) is (UnknownOutcome if kind.is_write else ClientClosed)
 
 
 def test_cause_of_a_failure_does_not_depend_on_its_text():
@@ -121,13 +141,14 @@ def test_cause_of_a_failure_does_not_depend_on_its_text():
         for cause in (Cause.CONNECT_TIMEOUT, Cause.OTHER, Cause.TLS_HANDSHAKE)
     )
     assert (more_informative_failure(refusal, timeout), more_informative_failure(tls, refusal)) == (refusal, tls)
-    errors = [copy.copy(decide_retry(failure, is_read=True).error) for failure in (timeout, refusal, tls)]
+    errors = [copy.copy(to_error(failure)) for failure in (timeout, refusal, tls)]
     assert [type(error) for error in errors] == [Unavailable, Unavailable, TlsError]
 
 
 def test_unsent_write_is_retried():
-    decision = decide_retry(Failure(Code.UNAVAILABLE, "cannot connect", "host:1", maybe_processed=False), is_read=False)
-    assert (decision.retry, type(decision.error)) == (Retry.ANY_ENDPOINT, Unavailable)
+    failure = Failure(Code.UNAVAILABLE, "cannot connect", "a:1", maybe_processed=False)
+    assert steps(failure, Request.WRITE) == ANY_ENDPOINT
+    assert type(last_error(new_failover(), failure, Request.WRITE)) is Unavailable
 
 
 def test_cases_cover_every_code():
@@ -137,9 +158,10 @@ def test_cases_cover_every_code():
 def test_write_with_unknown_outcome_is_never_retried():
     for code in Code:
         for text in {row[1] for row in CASES}:
-            decision = decide_retry(Failure(code, text, "host:1"), is_read=False)
-            assert not (isinstance(decision.error, UnknownOutcome) and decision.retry is not Retry.NEVER), (code, text)
-            assert not isinstance(decision.error, ServerFailed | DeadlineExceeded | ClientClosed), (code, text)
+            failure = Failure(code, text, "a:1")
+            error = last_error(new_failover(), failure, Request.WRITE)
+            assert not isinstance(error, UnknownOutcome) or steps(failure, Request.WRITE) == NEVER, failure
+            assert not isinstance(error, ServerFailed | DeadlineExceeded | ClientClosed), failure
 
 
 ERROR_TYPES = [kind for kind in vars(kvclient.errors).values() if isinstance(kind, type) and issubclass(kind, KvError)]
@@ -160,119 +182,69 @@ def test_error_without_message_shows_its_code():
     assert str(ClientClosed()) == "kvclient: the client is closed"
 
 
-ENDPOINTS = ("a:1", "b:2", "c:3")
-NO_LEADER = "etcdserver: no leader"
-
-
-def retry_state(*, is_read, first_index=0, endpoints=ENDPOINTS, timeout_s=6.0, now=100.0):
-    """Return the retry state of a call that by default begins at time 100 and has its deadline at 106."""
-    return RetryState(
-        is_read=is_read, endpoints=endpoints, first_index=first_index, timeout_s=timeout_s, now=now, rng=Random(7)
-    )
-
-
-def fail(state: RetryState, attempt: Attempt, *, now: float, code=Code.UNAVAILABLE, text="gone") -> Attempt:
-    """Report that `attempt` failed. Return the next attempt, or raise the call's error if there is none."""
-    return state.next_attempt(Failure(code, text, attempt.endpoint), now=now)
+GONE = Failure(Code.UNAVAILABLE, "gone", "a:1")
+NO_LEADER = Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1")
 
 
 def test_first_attempt_goes_to_the_preferred_endpoint():
-    assert retry_state(is_read=False).first_attempt() == Attempt("a:1", backoff_s=0.0, timeout_s=6.0)
-    assert retry_state(is_read=False, first_index=2).first_attempt().endpoint == "c:3"
-    assert retry_state(is_read=False, first_index=3).first_attempt().endpoint == "a:1"
+    assert [new_failover(index).endpoint for index in (0, 2, 3)] == ["a:1", "c:3", "a:1"]
 
 
-def test_read_splits_its_time_among_untried_endpoints():
-    state = retry_state(is_read=True)
-    first = state.first_attempt()
-    assert first.timeout_s == 2.0
-    second = fail(state, first, now=102.0, code=Code.DEADLINE_EXCEEDED)
-    assert second.endpoint == "b:2"
-    assert second.timeout_s == (4.0 - second.backoff_s) / 2
-    third = fail(state, second, now=104.0)
-    assert (third.endpoint, third.timeout_s) == ("c:3", 2.0 - third.backoff_s)
-    fourth = fail(state, third, now=104.1)
-    assert fourth.endpoint == "a:1"
-    assert fourth.timeout_s == pytest.approx(1.9 - fourth.backoff_s)
-
-
-def test_write_gets_all_remaining_time():
-    state = retry_state(is_read=False)
-    second = fail(state, state.first_attempt(), now=101.0, text=NO_LEADER)
-    assert second == Attempt("b:2", backoff_s=second.backoff_s, timeout_s=5.0 - second.backoff_s)
-
-
-def test_backoff_is_exponential_capped_and_jittered():
-    state = retry_state(is_read=True, timeout_s=1000.0)
-    attempt, backoffs = state.first_attempt(), []
-    for _ in range(20):
-        attempt = fail(state, attempt, now=100.0)
-        backoffs.append(attempt.backoff_s)
-    for number, backoff_s in enumerate(backoffs):
-        longest = min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2**number)
+@pytest.mark.parametrize("kind", Request)
+def test_backoff_starts_once_every_endpoint_has_failed_and_is_exponential_capped_and_jittered(kind):
+    failover, visited, backoffs = new_failover(), [], []
+    for _ in range(30):
+        visited.append((failover.endpoint, failover.untried_count))
+        backoffs.append(failover.on_failure(NO_LEADER, kind))
+    assert visited[:4] == [("a:1", 3), ("b:2", 2), ("c:3", 1), ("a:1", 1)]
+    assert backoffs[:2] == [0.0, 0.0]
+    for number, backoff_s in enumerate(backoffs[2:]):
+        longest = min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2 ** (number // 3))
         assert longest / 2 <= backoff_s <= longest
-    assert len(set(backoffs)) == 20
+    assert len(set(backoffs[2:])) == 28
+    assert failover.on_failure(NO_LEADER, kind, left_s=0.1) <= 0.05, "the last attempt needs time too"
+    failover.on_connected("a:1")
+    assert (failover.endpoint, failover.on_failure(NO_LEADER, kind), failover.endpoint) == ("a:1", 0.0, "b:2")
 
 
-def test_no_retry_if_backoff_exceeds_the_deadline():
-    for state, kind in ((retry_state(is_read=True), Unavailable), (retry_state(is_read=False), NoLeader)):
-        first = state.first_attempt()
-        with pytest.raises(kind):
-            fail(state, first, now=105.995, text="gone" if kind is Unavailable else NO_LEADER)
+def test_failure_of_an_unconfigured_address_does_not_change_the_next_endpoint():
+    failover = new_failover()
+    assert failover.on_failure(Failure(Code.UNAVAILABLE, "gone", "elsewhere:1"), Request.STREAM) == 0.0
+    assert failover.endpoint == "a:1"
 
 
 def test_earlier_no_leader_error_is_raised_if_the_last_attempt_times_out():
-    state = retry_state(is_read=True)
-    second = fail(state, state.first_attempt(), now=100.1, text=NO_LEADER)
-    with pytest.raises(NoLeader):
-        fail(state, second, now=106.0, code=Code.DEADLINE_EXCEEDED)
+    failover = new_failover()
+    failover.on_failure(NO_LEADER, Request.READ)
+    assert type(last_error(failover, Failure(Code.DEADLINE_EXCEEDED, "", "b:2"), Request.READ, -400.0)) is NoLeader
 
 
 def test_write_is_not_retried_near_its_deadline():
-    near_deadline = 106.0 - BACKOFF_INITIAL_S - 0.01
-    read, write = retry_state(is_read=True), retry_state(is_read=False)
-    assert fail(read, read.first_attempt(), now=near_deadline, text=NO_LEADER).timeout_s < 0.02
-    with pytest.raises(NoLeader):
-        fail(write, write.first_attempt(), now=near_deadline, text=NO_LEADER)
+    left_s = BACKOFF_INITIAL_S + 0.01
+    assert new_failover().on_failure(NO_LEADER, Request.READ, left_s=left_s) == 0.0
+    assert type(last_error(new_failover(), NO_LEADER, Request.WRITE, left_s)) is NoLeader
 
 
-def test_failure_long_after_the_deadline():
-    state = retry_state(is_read=True)
-    with pytest.raises(DeadlineExceeded):
-        fail(state, state.first_attempt(), now=500.0, code=Code.DEADLINE_EXCEEDED)
+@pytest.mark.parametrize(
+    ("last", "kind"),
+    [
+        (NO_LEADER, UnknownOutcome),
+        (Failure(Code.CANCELLED, "", "b:2", maybe_processed=False, cause=Cause.CLIENT_CLOSED), UnknownOutcome),
+        (cluster_change_failure(old=1, new=2, endpoint="b:2"), ClusterChangedUnknownOutcome),
+    ],
+)
+def test_idempotent_write_stays_in_doubt(last, kind):
+    failover = new_failover()
+    failover.on_failure(GONE, Request.IDEMPOTENT_WRITE)
+    assert type(last_error(failover, last, Request.IDEMPOTENT_WRITE)) is kind
 
 
-def test_unknown_outcome_is_not_retried():
-    state = retry_state(is_read=False)
-    with pytest.raises(UnknownOutcome):
-        fail(state, state.first_attempt(), now=100.1)
-    assert state.preferred_endpoint_index == 1, "the next call begins at another endpoint"
-
-
-def test_rejection_is_final_and_keeps_the_endpoint():
-    state = retry_state(is_read=True)
-    with pytest.raises(InvalidArgument):
-        fail(
-            state, state.first_attempt(), now=100.1, code=Code.INVALID_ARGUMENT, text="etcdserver: key is not provided"
-        )
-    assert state.preferred_endpoint_index == 0
-
-
-def test_server_error_is_retried_once_per_endpoint():
-    state = retry_state(is_read=True)
-    second = fail(state, state.first_attempt(), now=100.1, code=Code.INTERNAL)
-    third = fail(state, second, now=100.2, code=Code.INTERNAL)
-    assert [second.endpoint, third.endpoint] == ["b:2", "c:3"]
-    with pytest.raises(ServerFailed):
-        fail(state, third, now=100.3, code=Code.INTERNAL)
-
-
-def test_read_with_a_single_endpoint_is_retried_only_after_transient_failures():
-    state = retry_state(is_read=True, endpoints=("a:1",))
-    retry = fail(state, state.first_attempt(), now=100.1)
-    assert retry.endpoint == "a:1"
-    with pytest.raises(ServerFailed):
-        fail(state, retry, now=100.2, code=Code.DATA_LOSS)
+@pytest.mark.parametrize("endpoints", [["a:1"], ["a:1", "b:2", "c:3"]])
+def test_server_error_is_retried_once_per_endpoint(endpoints):
+    failover, failure = Failover(endpoints, first_index=0, rng=Random(7)), Failure(Code.INTERNAL, "", "a:1")
+    for _ in endpoints[1:]:
+        failover.on_failure(failure, Request.READ)
+    assert type(last_error(failover, failure, Request.READ, 5.0)) is ServerFailed
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), float("inf"), TIMEOUT_MAX_S + 1])

@@ -20,11 +20,12 @@ from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
 from kvclient._connection.context import ClientContext
-from kvclient._connection.endpoints import EndpointSelector
+from kvclient._connection.endpoints import LeaderHints
+from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.process import start_task
-from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, is_access_denied, parse_new_cluster_id
+from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, parse_new_cluster_id
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
 from kvclient._connection.session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
@@ -50,11 +51,10 @@ class Pipeline:
         self.loop = asyncio.get_running_loop()
         self._context = context
         self._pool = pool
-        self._selector = EndpointSelector(
-            context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
-        )
+        self._failover = context.new_failover()
+        self._hints = LeaderHints(context.endpoints)
         self._engine = SessionEngine(
-            endpoint=self._selector.endpoint, can_log_in=bool(context.credentials.user), rng=context.rng
+            endpoint=self._failover.endpoint, can_log_in=bool(context.credentials.user), rng=context.rng
         )
         self._stream: _SessionStream | None = None  # active, or still opening
         self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
@@ -92,7 +92,7 @@ class Pipeline:
         engine, stream = self._engine, self._stream
         if stream is None:
             if self._reconnect is None and engine.needs_stream:
-                self._stream = self._open(self._selector.endpoint)
+                self._stream = self._open(self._failover.endpoint)
         else:
             while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
                 stream.send(batch)
@@ -176,8 +176,6 @@ class Pipeline:
             self._fail_over(failure)
             if stream.first_batch is None and failure.code is Code.NOT_FOUND:
                 self._engine.on_resume_rejected(failure)  # the server no longer knows the session
-            elif is_access_denied(failure):
-                self._engine.fail_all(failure)
             self._advance()
 
     def try_keep_opening(self, stream: "_SessionStream", failure: Failure) -> bool:
@@ -186,7 +184,7 @@ class Pipeline:
             return False
         self._slow_opens[stream.endpoint], self._stream = stream, None
         self._stalls += 1
-        self._try_next_endpoint(stream.endpoint, failure)
+        self._fail_over(failure)
         self._advance()
         return True
 
@@ -217,8 +215,8 @@ class Pipeline:
             self._reconnect.cancel()
         self._stream, self._reconnect = stream, None
         self._has_connected = True
-        self._selector.on_connected(stream.endpoint)
-        self._context.preferred_endpoint_index = self._selector.index
+        self._failover.on_connected(stream.endpoint)
+        self._context.preferred_endpoint_index = self._failover.index
         self._engine.on_opened(
             first.opened, endpoint=stream.endpoint, stall_timeout_s=stream.stall_timeout_s, now=self.loop.time()
         )
@@ -230,12 +228,12 @@ class Pipeline:
         if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
             return
         addresses = self._context.allowed_addresses(leader.client_urls)
-        target = self._selector.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
+        target = self._hints.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
         if target is not None and not self._context.is_transient:
             self._leader_stream = self._open(target)
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
-        self._selector.mark_bad_leader_address(stream.endpoint, self.loop.time())
+        self._hints.mark_bad_leader_address(stream.endpoint, self.loop.time())
         self._leader_stream = None
         self._drop(stream)
         self._engine.resume()
@@ -261,14 +259,13 @@ class Pipeline:
         self._activate(stream, stream.first_batch)
 
     def _fail_over(self, failure: Failure) -> None:
-        assert self._stream is not None, "no stream to fail over from"
-        endpoint = self._stream.endpoint
         self._drop_streams()
-        self._try_next_endpoint(endpoint, failure)
-
-    def _try_next_endpoint(self, failed_endpoint: str, failure: Failure) -> None:
-        backoff_s = self._selector.on_failure(failed_endpoint)
         self._engine.on_stream_lost(failure, self.loop.time())
+        try:
+            backoff_s = self._failover.on_failure(failure, Request.STREAM)  # each call has a deadline of its own
+        except KvError:
+            self._engine.fail_all(failure)
+            return
         if backoff_s:
             self._reconnect = self.loop.call_later(backoff_s, self._on_reconnect_timer)
 

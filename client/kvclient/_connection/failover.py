@@ -1,0 +1,120 @@
+"""Whether, where and when a failed request is tried again, without I/O.
+
+`next_step` is the policy for unary calls, the session stream, watches and downloads. `Failover` collects the facts for
+it, and takes the endpoints in turn.
+"""
+
+import enum
+import math
+from collections.abc import Sequence
+from random import Random
+from typing import Final
+
+from kvclient._connection.retry import (
+    CONNECTION_FAILURES,
+    Cause,
+    Failure,
+    is_access_denied,
+    is_rejection,
+    leaves_write_in_doubt,
+    more_informative_failure,
+    parse_new_cluster_id,
+    to_error,
+)
+from kvclient.errors import ClusterChangedUnknownOutcome, UnknownOutcome
+
+BACKOFF_INITIAL_S: Final = 0.02
+BACKOFF_MAX_S: Final = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
+WRITE_RETRY_MARGIN_S: Final = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
+
+
+class Request(enum.Enum):
+    """What has failed."""
+
+    READ = enum.auto()
+    WRITE = enum.auto()
+    IDEMPOTENT_WRITE = enum.auto()
+    STREAM = enum.auto()  # a session or a running watch, which any server can resume
+
+    @property
+    def is_write(self) -> bool:
+        return self in (Request.WRITE, Request.IDEMPOTENT_WRITE)
+
+
+class Step(enum.Enum):
+    """What follows a failure."""
+
+    RETRY = enum.auto()  # on the next endpoint
+    FAIL = enum.auto()  # with this failure
+    TIME_OUT = enum.auto()  # with the most informative failure so far
+
+
+def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s: float) -> Step:
+    """Decide what follows a failure, given whether every endpoint has failed and how much time is left to retry."""
+    retry = Step.RETRY if left_s >= BACKOFF_INITIAL_S else Step.TIME_OUT
+    if failure.cause is Cause.CLIENT_CLOSED or is_access_denied(failure):
+        return Step.FAIL
+    if request is Request.STREAM:  # even after a rejection: this server may be overloaded or outdated
+        return retry
+    if is_rejection(failure):
+        return Step.FAIL
+    if request.is_write and leaves_write_in_doubt(failure):
+        return retry if request is Request.IDEMPOTENT_WRITE else Step.FAIL
+    if has_tried_all and failure.code not in CONNECTION_FAILURES:  # waiting does not mend a server's error
+        return Step.FAIL
+    return retry
+
+
+class Failover:
+    """The attempts of one request. They take the endpoints in turn, with a backoff once all have failed."""
+
+    def __init__(self, endpoints: Sequence[str], *, first_index: int, rng: Random) -> None:
+        self._endpoints = endpoints
+        self.index = first_index % len(endpoints)
+        self._rng = rng
+        self._failure_count = 0
+        self._most_informative: Failure | None = None
+        self._doubt: Failure | None = None  # of the latest attempt that may have been applied
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint to try next."""
+        return self._endpoints[self.index % len(self._endpoints)]  # the list can shrink
+
+    @property
+    def untried_count(self) -> int:
+        """The number of endpoints that have yet to fail, but at least 1."""
+        return max(1, len(self._endpoints) - self._failure_count)
+
+    def on_connected(self, endpoint: str) -> None:
+        """Prefer `endpoint` and reset the backoff."""
+        self._failure_count = 0
+        if endpoint in self._endpoints:
+            self.index = self._endpoints.index(endpoint)
+
+    def on_failure(self, failure: Failure, request: Request, *, left_s: float = math.inf) -> float:
+        """Return the seconds to wait before trying `endpoint`, or raise the `KvError` that ends the request."""
+        self._failure_count += 1
+        self._most_informative = more_informative_failure(self._most_informative, failure)
+        if request.is_write:
+            left_s -= WRITE_RETRY_MARGIN_S
+            if leaves_write_in_doubt(failure):
+                self._doubt = failure
+        rounds = self._failure_count // len(self._endpoints)
+        step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
+        if step is Step.FAIL and is_rejection(failure):  # the endpoint works, so the next request starts there too
+            if self._doubt and parse_new_cluster_id(failure):
+                raise failure.as_error(ClusterChangedUnknownOutcome)
+            raise to_error(failure)
+        if failure.endpoint in self._endpoints:  # a leader's advertised address need not be
+            self.index = (self.index + 1) % len(self._endpoints)
+        if step is Step.RETRY:
+            return min(backoff_delay_s(self._rng, rounds - 1), left_s / 2) if rounds else 0.0
+        if self._doubt:
+            raise self._doubt.as_error(UnknownOutcome)
+        raise to_error(failure if step is Step.FAIL else self._most_informative)
+
+
+def backoff_delay_s(rng: Random, retries: int) -> float:
+    """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
+    return rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))

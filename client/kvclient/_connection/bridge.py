@@ -3,7 +3,8 @@
 The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
 thread or a gevent greenlet.
 
-Key-value calls go to the `Pipeline`, which sends them on the session stream, kvstore's RPC for batched calls.
+`Bridge.run` blocks on any coroutine. `Bridge.execute` hands a key-value call to the session stream without a task. In
+paired runs, a get through `run` took 1.3 times the client's CPU time from one thread, and 2.5 times from 32.
 """
 
 import asyncio
@@ -79,8 +80,7 @@ class Bridge:
 
     Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
     arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
-    which sends their new calls as one batch. With 32 threads, waking each directly costs the client over
-    half as much CPU time again per call.
+    which sends their new calls as one batch. With 32 threads, waking each directly takes 1.4 times the CPU time.
 
     KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so this chain of wakeups
     never depends on such a caller. The thread that wakes such a caller also wakes the next one, and each call from such
@@ -245,7 +245,7 @@ class Bridge:
             self._wake_next()
 
     def _drain_inbox(self) -> None:
-        # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch.
+        # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
         queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
         while len(self._inbox) > queue_length:
             queue_length = len(self._inbox)
@@ -271,7 +271,7 @@ class Bridge:
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """Calls `on_notified` after any thread calls `notify`, at a fraction of the cost of `call_soon_threadsafe`."""
+    """Calls `on_notified` after any thread calls `notify`. With `call_soon_threadsafe`, a lone get costs 7% more."""
 
     time = staticmethod(monotonic)
 

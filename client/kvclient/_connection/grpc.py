@@ -4,7 +4,8 @@ The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PRO
 as values, and say whether the server can have seen the request.
 
 Two kinds of received frames bypass h2: DATA, which it would copy several times, and GOAWAY, after which it would reject
-the responses that are still due. This module therefore does the flow control for received data itself.
+the responses that are still due. This module therefore does the flow control for received data itself. In paired
+runs, DATA through h2 took 1.9 times the client's CPU time for a value of 1 MiB, and 1.4 times for a lone small get.
 
 A large message may take long on a slow link, so `Stream.advanced_at` tells callers that it is still moving. Buffers and
 proxies hide how far an upload has come. It is therefore interspersed with *marks*, which the server must acknowledge.

@@ -199,8 +199,8 @@ class Cluster(ABC):
         return totals
 
     def _connect(self, node_ids: Iterable[int], timeout_s: float) -> Client:
-        # `pipelined=False` turns off the batching of calls on one stream, which only kvstore supports.
-        return Client(map(self.endpoint, node_ids), timeout=timeout_s, pipelined=False, **self._credentials)
+        # `exactly_once=False` turns off the session stream, which only kvstore supports.
+        return Client(map(self.endpoint, node_ids), timeout=timeout_s, exactly_once=False, **self._credentials)
 
     def _port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
@@ -319,7 +319,7 @@ class EtcdCluster(Cluster):
                 return bool(client.cluster.add_member(self._peer_url(node_id)))
             return False
 
-        with Client(self.endpoints_leader_first(), pipelined=False) as client:
+        with Client(self.endpoints_leader_first(), exactly_once=False) as client:
             wait_until(try_add, f"etcd to add node {node_id}")
         self.node_ids, self._cluster_state = tuple(sorted((*self.node_ids, node_id))), "existing"
         self.restart(node_id)
@@ -361,6 +361,6 @@ def _delay_syncs(command: list[str], delay_ms: int) -> list[str]:
 
 def _has_joined(node_id: int, endpoint: str) -> bool:
     """Return whether the node is now a voter and has published its client address."""
-    with Client(endpoint, timeout=2, pipelined=False) as client, suppress(KvError):
+    with Client(endpoint, timeout=2, exactly_once=False) as client, suppress(KvError):
         return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
     return False

@@ -49,7 +49,9 @@ async def _measure(
 
     def connect() -> AsyncClient:
         options = cluster.login_options("bystander")
-        return AsyncClient(cluster.endpoint(node_id), timeout=patience * _REQUEST_TIMEOUT_S, pipelined=False, **options)
+        return AsyncClient(
+            cluster.endpoint(node_id), timeout=patience * _REQUEST_TIMEOUT_S, exactly_once=False, **options
+        )
 
     async def put() -> None:
         memory.append(process.memory_info().rss)

@@ -71,8 +71,8 @@ def _put_during(change: Callable[[], None], cluster: Cluster, settings: Settings
 
     with ExitStack() as stack, ThreadPoolExecutor(max_workers=round(_PUT_TIMEOUT_S / _PUT_INTERVAL_S)) as pool:
         orders = [endpoints[first:] + endpoints[:first] for first in range(len(endpoints))]
-        # With `pipelined=False`, the client sends plain unary RPCs to kvstore, as it does to etcd.
-        clients = [stack.enter_context(Client(order, timeout=_PUT_TIMEOUT_S, pipelined=False)) for order in orders]
+        # With `exactly_once=False`, the client sends plain unary RPCs to kvstore, as it does to etcd.
+        clients = [stack.enter_context(Client(order, timeout=_PUT_TIMEOUT_S, exactly_once=False)) for order in orders]
         started_at = max(map(put, clients))
         changing, puts, next_client = pool.submit(change_and_wait), [], itertools.cycle(clients)
         while not changing.done():

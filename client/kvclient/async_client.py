@@ -105,7 +105,7 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         values: Codec[V] | Literal["bytes"] | None = None,
-        pipelined: bool = True,
+        exactly_once: bool = True,
         refresh_members: Duration | None = None,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
@@ -135,7 +135,7 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         values: Codec[V] | str | None = None,
-        pipelined: bool = True,
+        exactly_once: bool = True,
         refresh_members: Duration | None = None,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
@@ -160,7 +160,7 @@ class AsyncClient(Generic[V]):
         self._values = check_codec(values)
         self.prefix = b""
         """What is added to every key: empty, except in a `namespace`."""
-        self._connections = ConnectionManager(self._context, pipelined=pipelined)
+        self._connections = ConnectionManager(self._context, exactly_once=exactly_once)
         self._dispatcher: Dispatcher = self._connections
         self._local_reads: LocalReads | None = None
 
@@ -193,7 +193,7 @@ class AsyncClient(Generic[V]):
 
         Args:
             url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
-                `timeout`, `pipelined`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+                `timeout`, `exactly_once`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
         Raises:
@@ -655,7 +655,7 @@ class AsyncClient(Generic[V]):
         """Atomically add to a counter, and return its new value. The key keeps its lease.
 
         The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
-        exactly once. Against etcd, or with `pipelined=False`, this falls back to `update`, which is much slower.
+        exactly once. Against etcd, or with `exactly_once=False`, this falls back to `update`, which is much slower.
 
         Args:
             by: The amount to add, which may be negative.

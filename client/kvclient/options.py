@@ -16,7 +16,7 @@ class ClientOptions(TypedDict, total=False):
     """The keyword arguments of `Client` and `AsyncClient`, other than `values`."""
 
     timeout: Duration | None
-    pipelined: bool  # whether to batch calls on one stream, a kvstore extension
+    exactly_once: bool  # whether to retry writes in a session, a kvstore extension
     refresh_members: Duration | None  # seconds between updates of the endpoints from the member list
     ca_cert: str | os.PathLike[str] | None
     cert: str | os.PathLike[str] | None
@@ -46,7 +46,7 @@ def _parse_bool(text: str) -> bool:
 _Sources = dict[str, tuple[str, Callable[[str], Any]]]
 _QUERY_PARAMETERS: Final[_Sources] = {
     "timeout": ("timeout", float),
-    "pipelined": ("pipelined", _parse_bool),
+    "exactly_once": ("exactly_once", _parse_bool),
     "refresh_members": ("refresh_members", float),
     "ca_cert": ("ca_cert", str),
     "cert": ("cert", str),

@@ -431,7 +431,7 @@ def import_etcd_command(
     With authentication enabled, this needs the role root.
     """
     # Pipelining (batching calls on one stream) is a kvstore extension that etcd lacks.
-    with credentials.connect(Client, endpoints, timeout=timeout, pipelined=False) as client, _progress() as progress:
+    with credentials.connect(Client, endpoints, timeout=timeout, exactly_once=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
         summary = import_etcd(
             client,

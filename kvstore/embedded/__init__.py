@@ -18,7 +18,7 @@ else:
 
 __all__ = ["OpenError", "PendingClient", "open", "open_async"]
 
-_CLIENT_OPTIONS: Final = ("timeout", "pipelined", "user", "password", "values")
+_CLIENT_OPTIONS: Final = ("timeout", "exactly_once", "user", "password", "values")
 
 
 @overload
@@ -42,7 +42,7 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
         values: The format of values, as for `Client`.
         **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. The
             directory keeps them for later calls, and None restores a default. A node that runs with other settings or
-            an earlier release is replaced. `timeout`, `pipelined`, `user` and `password` go to the client instead.
+            an earlier release is replaced. `timeout`, `exactly_once`, `user` and `password` go to the client instead.
 
     Raises:
         OpenError: If the directory belongs to another user, is locked by `kv-server`, holds other files or cannot be

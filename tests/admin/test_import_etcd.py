@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
 @pytest.fixture(scope="module")
 def source() -> Iterator[Client]:
-    # `pipelined=False` turns off the batching of calls on one stream, which etcd does not support.
-    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, pipelined=False) as client:
+    # `exactly_once=False` turns off the batching of calls on one stream, which etcd does not support.
+    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, exactly_once=False) as client:
         client.grant_lease(900, lease_id=7)
         client.grant_lease(800, lease_id=8)  # has no keys
         for number in range(60):
@@ -121,11 +121,11 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
 
 def test_empty_source_existing_file_and_lost_source(tmp_path: Path) -> None:
     backup = tmp_path / "etcd.db"
-    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, pipelined=False) as client:
+    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, exactly_once=False) as client:
         import_etcd(client, backup)
         with pytest.raises(AdminError, match="already exists"):
             import_etcd(client, backup)
-        with Client(server.endpoint, timeout=1, pipelined=False) as impatient, pytest.raises(KvError):
+        with Client(server.endpoint, timeout=1, exactly_once=False) as impatient, pytest.raises(KvError):
             import_etcd(impatient, tmp_path / "other.db", progress=lambda *_: server.kill())
     assert list(tmp_path.iterdir()) == [backup]
     with restored(backup) as store:
@@ -142,7 +142,7 @@ def test_restoring_an_etcd_snapshot_points_to_the_import(source: Client, tmp_pat
 @pytest.mark.slow
 def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_path: Path) -> None:
     def connect(endpoint: str, user: str | None = None, password: str | None = None) -> Client:
-        return Client(endpoint, user=user, password=password, timeout=WAIT_S, pipelined=False)
+        return Client(endpoint, user=user, password=password, timeout=WAIT_S, exactly_once=False)
 
     with etcd() as server, connect(server.endpoint) as client:
         client.put("app/key", "value")

@@ -1,6 +1,6 @@
 """`kv-admin force-new-cluster` on the survivor of a real cluster.
 
-A client with `pipelined=False` uses etcd's unary RPCs instead of kvstore's stream of batched calls.
+A client with `exactly_once=False` uses etcd's unary RPCs instead of kvstore's stream of batched calls.
 """
 
 import itertools
@@ -24,7 +24,7 @@ def force_new_cluster(directory: Path, answer: str = "y") -> Result:
 @pytest.fixture
 def survivor(kv_cluster) -> Path:
     """Crash all nodes just after node 1 has applied a write, and return that node's directory."""
-    with Client(kv_cluster.endpoint(1), timeout=WAIT_S, pipelined=False) as client:
+    with Client(kv_cluster.endpoint(1), timeout=WAIT_S, exactly_once=False) as client:
         client.put("key", "value")
     for node_id in kv_cluster.node_ids:
         kv_cluster.kill(node_id)
@@ -34,7 +34,7 @@ def survivor(kv_cluster) -> Path:
 @pytest.mark.slow
 def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
     directory = kv_cluster.data_dir / "2"
-    with Client(kv_cluster.endpoint(2), timeout=WAIT_S, pipelined=False) as client:
+    with Client(kv_cluster.endpoint(2), timeout=WAIT_S, exactly_once=False) as client:
         revision = client.put("key", "value").revision
         assert force_new_cluster(directory).exit_code == 3  # the node is running
         for node_id in kv_cluster.node_ids:
@@ -79,7 +79,7 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
                 open_log(survivor, node_id=1, has_peers=True)
         assert force_new_cluster(survivor).exit_code == 0
         kv_cluster.restart(1)
-        with Client(kv_cluster.endpoint(1), timeout=WAIT_S, pipelined=False) as client:
+        with Client(kv_cluster.endpoint(1), timeout=WAIT_S, exactly_once=False) as client:
             assert client.get("key").value == b"value"
         kv_cluster.kill(1)
         shutil.rmtree(survivor)

@@ -39,8 +39,8 @@ class EtcdProcess:
     def start(self) -> None:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        # `pipelined=False` sends plain unary RPCs, because etcd lacks kvstore's RPC for batching calls on a stream.
-        with Client(self.endpoint, timeout=0.5, pipelined=False, **self._client_tls_options) as client:
+        # `exactly_once=False` sends plain unary RPCs, because etcd lacks kvstore's RPC for batching calls on a stream.
+        with Client(self.endpoint, timeout=0.5, exactly_once=False, **self._client_tls_options) as client:
             block_until(lambda: _is_serving(client))
 
     def kill(self) -> None:

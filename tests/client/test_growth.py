@@ -19,7 +19,7 @@ from tests.metrics import scrape
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
-CLIENTS = {"sync": ("sync", True), "async": ("async", True), "unary": ("sync", False)}  # the kind, and `pipelined`
+CLIENTS = {"sync": ("sync", True), "async": ("async", True), "unary": ("sync", False)}  # the kind, and `exactly_once`
 UNCOUNTED = {
     "retry_sessions",  # written late, so the sessions are counted in memory
     "responses",  # also written late; each session has a limit
@@ -117,7 +117,7 @@ def test_nothing_grows_with_requests(cluster, name, kind, repeats):
         client.maintenance.compact(client.put("last", "").revision, physical=True)
 
     with client_factory(CLIENTS[kind][0]) as connect:
-        client = connect(cluster.endpoints, pipelined=CLIENTS[kind][1])
+        client = connect(cluster.endpoints, exactly_once=CLIENTS[kind][1])
         repeat_and_clean_up(2)  # opens the connections and sessions
         server_before, client_before = on_the_server(cluster), in_the_client(client)
         repeat_and_clean_up(repeats)

@@ -82,7 +82,7 @@ def test_close_fails_pending_status():
 
 def test_close_racing_with_calls_raises_only_client_closed(server):
     for _ in range(10):
-        client = Client(server.endpoint, pipelined=False, timeout=WAIT_S)  # makes one unary RPC per call
+        client = Client(server.endpoint, exactly_once=False, timeout=WAIT_S)  # makes one unary RPC per call
         barrier = threading.Barrier(5)
 
         def work(client=client, barrier=barrier) -> str:
@@ -167,8 +167,8 @@ def test_cancellation_takes_precedence_over_close(server, loop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pipelined", [True, False])
-def test_calls_from_a_loop_for_each_request_are_applied_or_refused(pipelined):
+@pytest.mark.parametrize("exactly_once", [True, False])
+def test_calls_from_a_loop_for_each_request_are_applied_or_refused(exactly_once):
     """Flask runs its async views this way."""
 
     def request(number: int) -> bool:
@@ -180,7 +180,7 @@ def test_calls_from_a_loop_for_each_request_are_applied_or_refused(pipelined):
         return True
 
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
-        shared = AsyncClient(cluster.endpoints, timeout=WAIT_S, pipelined=pipelined)
+        shared = AsyncClient(cluster.endpoints, timeout=WAIT_S, exactly_once=exactly_once)
         with ThreadPoolExecutor(8) as pool:
             outcomes = list(pool.map(request, range(200)))
         assert request(200), "the client is free once the loops have closed"

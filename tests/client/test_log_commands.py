@@ -69,10 +69,10 @@ async def test_second_holder_takes_one_command_too(virtual_cluster, commands, ki
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pipelined", [True, False])
-async def test_grants_show_in_neither_the_results_nor_the_limit_of_a_transaction(virtual_cluster, pipelined):
+@pytest.mark.parametrize("exactly_once", [True, False])
+async def test_grants_show_in_neither_the_results_nor_the_limit_of_a_transaction(virtual_cluster, exactly_once):
     puts = [Put(str(number), "v", ttl=TTL_S + number % 2) for number in range(129)]
-    async with AsyncClient(virtual_cluster.endpoints, pipelined=pipelined) as client:
+    async with AsyncClient(virtual_cluster.endpoints, exactly_once=exactly_once) as client:
         unused = client.txn().when(Compare.exists("k")).then(puts[0], Put("k", "v", ttl=60))
         assert (await unused.otherwise(*puts[:128]).commit()).results == (PutResult(2),) * 128
         assert {kv.lease for kv in await client.get("", prefix=True)} == set(leases := await client.list_leases())
@@ -89,7 +89,7 @@ async def test_lock_keeps_its_lease_if_each_unary_request_arrives_twice(virtual_
         return await send(*arguments, **options)
 
     monkeypatch.setattr(ConnectionManager, "_send", send_twice)
-    async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client, client.lock("door") as lock:
+    async with AsyncClient(virtual_cluster.endpoints, exactly_once=False) as client, client.lock("door") as lock:
         assert (await client.get(lock.key)).mod_revision == lock.fencing_token
 
 
@@ -101,7 +101,7 @@ async def test_unary_write_with_a_ttl_keeps_its_lease_if_the_response_is_lost(vi
         return Failure(Code.UNAVAILABLE, "reset", endpoint) if call.method.endswith("/Txn") else response
 
     monkeypatch.setattr(ConnectionManager, "_send", lose_the_response)
-    async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client:
+    async with AsyncClient(virtual_cluster.endpoints, exactly_once=False) as client:
         with pytest.raises(UnknownOutcome):
             await client.put("k", "v", ttl=TTL_S)
         assert await client.get("k") is not None

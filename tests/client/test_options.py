@@ -43,16 +43,14 @@ def test_client_reaches_the_same_cluster_as_the_command(cli, monkeypatch, server
 
 
 def test_url_with_everything():
-    url = (
-        "https://a%20b:p%3F:@/@one,[::1]:7,https://three:9?ca_cert=/ca.crt&pipelined=false&timeout=2&refresh_members=9"
-    )
+    url = "https://a%20b:p%3F:@/@one,[::1]:7,https://three:9?ca_cert=/ca.crt&exactly_once=false&timeout=2&refresh_members=9"
     assert parse_url(url, overrides={"timeout": 3}) == (
         ["https://one", "https://[::1]:7", "https://three:9"],
         {
             "user": "a b",
             "password": "p?:@/",
             "ca_cert": "/ca.crt",
-            "pipelined": False,  # whether to batch calls on one stream
+            "exactly_once": False,
             "timeout": 3,
             "refresh_members": 9,  # seconds between updates of the endpoints from the member list
         },
@@ -68,7 +66,7 @@ def test_url_with_everything():
         ("http://u:secret?x@host", "%3F"),
         ("http://u:secret@host?timeuot=1", "timeuot"),
         ("http://u:secret@host?timeout=soon", "timeout"),
-        ("http://u:secret@host?pipelined=maybe", "true or false"),
+        ("http://u:secret@host?exactly_once=maybe", "true or false"),
         ("http://u:secret@host:99999", "port"),
         ("http://u@host?password_file=/missing", "cannot read /missing"),
     ],

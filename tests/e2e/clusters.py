@@ -92,9 +92,11 @@ def server_with_prelude(prelude: str) -> tuple[str, ...]:
     return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
 
 
-def connect(cluster: LocalCluster, *node_ids: int, pipelined: bool = True) -> Client:
+def connect(cluster: LocalCluster, *node_ids: int, exactly_once: bool = True) -> Client:
     """Return a client for the given nodes (default: all). A pipelined client uses one stream, not unary RPCs."""
-    return Client([cluster.endpoint(i) for i in node_ids or cluster.node_ids], timeout=WAIT_S, pipelined=pipelined)
+    return Client(
+        [cluster.endpoint(i) for i in node_ids or cluster.node_ids], timeout=WAIT_S, exactly_once=exactly_once
+    )
 
 
 @contextmanager

@@ -36,7 +36,7 @@ class MixedLoad(Load):
     def _connect(self, node_id: int) -> AsyncClient:
         """Pipeline only every other client: those move to the leader, and the rest stay with a follower."""
         endpoints = [self._cluster.endpoint(i) for i in (node_id, *peers_of(self._cluster, node_id))]
-        return AsyncClient(endpoints, timeout=self._timeout_s, pipelined=next(self._pipelined))
+        return AsyncClient(endpoints, timeout=self._timeout_s, exactly_once=next(self._pipelined))
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:

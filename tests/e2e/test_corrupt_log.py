@@ -49,8 +49,8 @@ def roll_back_log(node: Path, old_copy: Path) -> None:
 
 def wait_caught_up(cluster: LocalCluster, node_id: int) -> None:
     """Wait until the node has reached the leader and applied every acknowledged write."""
-    # Send this node a linearizable read. A pipelined (streaming) client would switch to the leader instead.
-    with connect(cluster, node_id, pipelined=False) as client:
+    # Send this node a linearizable read. A client with a session would switch to the leader instead.
+    with connect(cluster, node_id, exactly_once=False) as client:
         retry(client.get, "key/0")
 
 

@@ -106,8 +106,8 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
 
         cluster.restart(victim)
         wait_for_output(cluster, victim, "verifying state.db")
-        for pipelined in (True, False):  # kvstore's stream of batched calls, then etcd's unary RPCs
-            with connect(cluster, victim, *peers_of(cluster, victim), pipelined=pipelined) as client:
+        for exactly_once in (True, False):  # kvstore's stream of batched calls, then etcd's unary RPCs
+            with connect(cluster, victim, *peers_of(cluster, victim), exactly_once=exactly_once) as client:
                 client.put("key/0", "0")
                 assert [kv.value for kv in client.get("key/", prefix=True, serializable=True)] == expected
                 assert [kv.value for kv in client.get("key/", prefix=True)] == expected

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 def put(cluster: LocalCluster, value: str, *, seen_by: tuple[int, ...], times: int = 1) -> None:
     for node_id in seen_by:
-        with connect(cluster, node_id, pipelined=False) as client:
+        with connect(cluster, node_id, exactly_once=False) as client:
             for _ in range(times if node_id == seen_by[0] else 0):
                 retry(client.put, "key", value)
             assert retry(get_value, client, "key") == value.encode()

@@ -1,6 +1,6 @@
 """Membership changes of real processes under load stay linearizable and lose no acknowledged write.
 
-A client with `pipelined=False` uses etcd's unary RPCs instead of kvstore's stream of batched calls.
+A client with `exactly_once=False` uses etcd's unary RPCs instead of kvstore's stream of batched calls.
 """
 
 import signal
@@ -70,7 +70,7 @@ def check_history(cluster: LocalCluster, load: MixedLoad) -> None:
     cluster.wait_settled(*cluster.node_ids)
     for node_id in cluster.node_ids:
         with (
-            connect(cluster, node_id, pipelined=False) as client,
+            connect(cluster, node_id, exactly_once=False) as client,
             client.watch("", prefix=True, start_revision=2) as watch,
         ):
             # The first write has revision 2, and each revision has one event.

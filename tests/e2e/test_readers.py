@@ -25,7 +25,7 @@ def endless_reads(cluster: LocalCluster, node_id: int) -> Iterator[None]:
 
 def test_wals_stay_bounded(short_log_retention_cluster: LocalCluster) -> None:
     cluster = short_log_retention_cluster
-    with connect(cluster, 1, pipelined=False) as client, endless_reads(cluster, 1):
+    with connect(cluster, 1, exactly_once=False) as client, endless_reads(cluster, 1):
 
         def has_left_both_readers() -> bool:
             for _ in range(4):
@@ -39,7 +39,7 @@ def test_wals_stay_bounded(short_log_retention_cluster: LocalCluster) -> None:
         cluster.kill(1)
     kv_admin("check", cluster.node_dir(1))  # the readers were the last to close
     cluster.restart(1)
-    with connect(cluster, 1, pipelined=False) as client:
+    with connect(cluster, 1, exactly_once=False) as client:
         assert retry(get_value, client, "key") == b"last"
     assert ".damaged" not in read_output(cluster, 1)
 
@@ -48,7 +48,7 @@ def test_snapshot_is_installed_under_a_reader(short_log_retention_cluster: Local
     cluster = short_log_retention_cluster
     with endless_reads(cluster, 1):
         cluster.kill(1)
-        with connect(cluster, 2, 3, pipelined=False) as client:
+        with connect(cluster, 2, 3, exactly_once=False) as client:
             for number in range(150):
                 retry(client.put, "key", str(number))
         for node_id in (2, 3):  # drops the messages that are queued for node 1
@@ -57,6 +57,6 @@ def test_snapshot_is_installed_under_a_reader(short_log_retention_cluster: Local
         block_until(lambda: count_installed_snapshots(cluster, 1) > 0)
         cluster.kill(1)
     cluster.restart(1)
-    with connect(cluster, 1, pipelined=False) as client:
+    with connect(cluster, 1, exactly_once=False) as client:
         assert retry(get_value, client, "key") == b"149"
     assert ".damaged" not in read_output(cluster, 1)

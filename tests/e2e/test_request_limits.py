@@ -34,7 +34,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]
 
 
 def make_leader(nodes: dict[int, Node], node_id: int) -> None:
-    """Make the node under test the leader, because a pipelined (streaming) client always moves to the leader."""
+    """Make the node under test the leader, because a client with a session always moves to the leader."""
     nodes[node_id].call_rpc("KV/Range", rpc.RangeRequest(key=b"catch up"))  # waits until the node is up to date
     leader = nodes[node_id].call_rpc("Maintenance/Status", rpc.StatusRequest()).leader
     nodes[leader].call_rpc("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=node_id))
@@ -46,12 +46,12 @@ def assert_replicas_agree(nodes: dict[int, Node]) -> None:
     assert len({node.call_rpc("Maintenance/HashKV", rpc.HashKVRequest()).hash for node in nodes.values()}) == 1
 
 
-@pytest.mark.parametrize("pipelined", [False, True])
+@pytest.mark.parametrize("exactly_once", [False, True])
 @pytest.mark.parametrize(("node_id", "limit"), [(HIGH, 1000), (DEFAULT, 128), (LOW, 4)])
-def test_transaction_limit(nodes: dict[int, Node], node_id: int, limit: int, pipelined: bool) -> None:
+def test_transaction_limit(nodes: dict[int, Node], node_id: int, limit: int, exactly_once: bool) -> None:
     make_leader(nodes, node_id)
     keys = [f"key/{index}" for index in range(limit + 1)]
-    with Client(nodes[node_id].client_address, timeout=WAIT_S, pipelined=pipelined) as client:
+    with Client(nodes[node_id].client_address, timeout=WAIT_S, exactly_once=exactly_once) as client:
         for operations in ([Put(key, "") for key in keys], [Get(key) for key in keys]):
             assert client.txn().then(*operations[:limit]).commit().succeeded
             with pytest.raises(InvalidArgument, match="too many operations"):
@@ -59,10 +59,10 @@ def test_transaction_limit(nodes: dict[int, Node], node_id: int, limit: int, pip
     assert_replicas_agree(nodes)
 
 
-@pytest.mark.parametrize("pipelined", [False, True])
-async def test_lowered_size_limit_applies_to_each_put_of_a_batch(nodes: dict[int, Node], pipelined: bool) -> None:
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_lowered_size_limit_applies_to_each_put_of_a_batch(nodes: dict[int, Node], exactly_once: bool) -> None:
     make_leader(nodes, LOW)
-    async with AsyncClient(nodes[LOW].client_address, timeout=WAIT_S, pipelined=pipelined) as client:
+    async with AsyncClient(nodes[LOW].client_address, timeout=WAIT_S, exactly_once=exactly_once) as client:
         puts = (client.put("key", bytes(size)) for size in (900, 1100, 900))
         results = await asyncio.gather(*puts, return_exceptions=True)
     assert list(map(type, results)) == [PutResult, InvalidArgument, PutResult]
@@ -87,7 +87,7 @@ def test_raised_size_limit(nodes: dict[int, Node], size: int) -> None:
     body = json.dumps({"key": "YQ==", "value": base64.b64encode(bytes(4_000_000)).decode()})
     assert nodes[HIGH].http("/v3/kv/put", body).startswith("200")
     with (
-        Client(nodes[HIGH].client_address, timeout=WAIT_S, pipelined=False) as writer,
+        Client(nodes[HIGH].client_address, timeout=WAIT_S, exactly_once=False) as writer,
         Client(nodes[LOW].client_address, timeout=WAIT_S) as reader,
     ):
         with reader.watch("large") as watch:

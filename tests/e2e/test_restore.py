@@ -40,7 +40,7 @@ def single_node(tmp_path: Path) -> Iterator[LocalCluster]:
 
 def back_up(cluster: LocalCluster) -> Path:
     backup = cluster.data_dir / "backup.db"
-    with connect(cluster, pipelined=False) as client:
+    with connect(cluster, exactly_once=False) as client:
         client.put("saved", "yes")
         client.maintenance.snapshot(backup)
     return backup
@@ -75,7 +75,7 @@ def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_client_cannot_resume_node_owned_session(single_node: LocalCluster) -> None:
-    with connect(single_node, pipelined=False) as client, grpc.insecure_channel(single_node.endpoint(1)) as channel:
+    with connect(single_node, exactly_once=False) as client, grpc.insecure_channel(single_node.endpoint(1)) as channel:
         client.put("key", "before")
         # The node has opened session 1 for that put.
         request = ClientBatch(open=Open(session=1)).SerializeToString()
@@ -88,7 +88,7 @@ def test_client_cannot_resume_node_owned_session(single_node: LocalCluster) -> N
 def test_reused_session_id_does_not_acknowledge_write(single_node: LocalCluster) -> None:
     backup = back_up(single_node)
     with ExitStack() as stack:
-        old = [stack.enter_context(connect(single_node, pipelined=mode)) for mode in (True, True, True, False)]
+        old = [stack.enter_context(connect(single_node, exactly_once=mode)) for mode in (True, True, True, False)]
         for client in old:
             client.put("old", "lost")
         restore_all(single_node, backup)
@@ -145,7 +145,7 @@ def test_restore_fails_watches_and_increases_fencing_tokens(cluster: LocalCluste
                 client.watch("key", start_revision=watch.revision + 1).next(timeout=WAIT_S)
         revision = client.put("key", "final").revision
     for endpoint in cluster.endpoints:
-        with Client(endpoint, timeout=WAIT_S, pipelined=False) as client:
+        with Client(endpoint, timeout=WAIT_S, exactly_once=False) as client:
             assert client.get("key").mod_revision == revision
 
 

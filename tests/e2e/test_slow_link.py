@@ -33,7 +33,7 @@ def command(hosts: list[Host], host: Host, directory: Path) -> list[str]:
 
 
 async def revision_of(host: Host) -> int:
-    async with AsyncClient(f"{host.address}:2379", timeout=2, pipelined=False) as client:
+    async with AsyncClient(f"{host.address}:2379", timeout=2, exactly_once=False) as client:
         (status,) = await client.status()
     return 0 if status.error else status.revision
 
@@ -46,12 +46,12 @@ async def catch_up(hosts: list[Host], directory: Path, case: Case) -> tuple[floa
     async with asyncio.timeout(WAIT_S):
         while not all([await revision_of(host) for host in hosts]):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-    async with AsyncClient([f"{host.address}:2379" for host in hosts], timeout=WAIT_S, pipelined=False) as client:
+    async with AsyncClient([f"{host.address}:2379" for host in hosts], timeout=WAIT_S, exactly_once=False) as client:
         await client.put("first", "")
         follower = next(host for host, s in zip(hosts, await client.status(), strict=True) if s.leader != s.member_id)
     follower.kill()
     others = [f"{host.address}:2379" for host in hosts if host is not follower]
-    async with AsyncClient(others, timeout=WAIT_S, pipelined=False) as client:
+    async with AsyncClient(others, timeout=WAIT_S, exactly_once=False) as client:
         for _ in range(int(case.behind_mb * 1e6) // case.value_bytes):
             revision = (await client.put(next(keys), value)).revision
         shape = f"tbf rate {case.link_mbit}mbit burst 32kb latency {case.queue_ms}ms"

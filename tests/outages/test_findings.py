@@ -35,7 +35,7 @@ async def test_joining_node_fetches_its_snapshot_from_a_near_peer(slow: int, tmp
 async def test_follower_that_falls_behind_sends_its_watches_elsewhere_until_it_has_caught_up(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         slow, writer = cluster.followers[0], cluster.client(cluster.leader)
-        watcher = cluster.client(slow, cluster.leader, pipelined=False)
+        watcher = cluster.client(slow, cluster.leader, exactly_once=False)
         async with watcher.watch("key") as watch:
             with cluster.network.slowed(cluster.links(slow), bytes_per_s=_NARROW_BYTES_PER_S):
                 for _ in range(30):  # the link takes a second for each
@@ -43,7 +43,7 @@ async def test_follower_that_falls_behind_sends_its_watches_elsewhere_until_it_h
                 await writer.put("key", "value")
                 assert await watch.next(timeout=8) is not None
         await until(lambda: not cluster.node(slow).health.impairments)
-        assert await cluster.client(slow, pipelined=False).get("key") is not None
+        assert await cluster.client(slow, exactly_once=False).get("key") is not None
 
 
 @pytest.mark.slow
@@ -67,7 +67,7 @@ async def test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherite
             change = asyncio.create_task(cluster.node(one).change_members(RemoveMember(NodeId(9))))
             leader = await cluster.settled(one, other)
             await until(lambda: not cluster.node(leader).replica.status().proposal_capacity)
-            await cluster.client(leader, pipelined=False).put("key", "value")
+            await cluster.client(leader, exactly_once=False).put("key", "value")
             assert not change.done()
             assert (await change).refusal is not None
 
@@ -90,7 +90,7 @@ async def test_learner_that_is_cut_off_sends_its_watches_elsewhere(tmp_path: Pat
     async with FaultyCluster(tmp_path) as cluster:
         cluster.join(4, learner=True)
         leader = await cluster.settled(4)
-        async with cluster.client(4, leader, pipelined=False).watch("key") as watch:
+        async with cluster.client(4, leader, exactly_once=False).watch("key") as watch:
             with cluster.network.cut(cluster.links(4)):
                 await cluster.client(leader).put("key", "value")
                 assert await watch.next(timeout=8) is not None
@@ -124,7 +124,7 @@ async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: 
 async def test_leader_whose_own_links_are_slow_gives_way(links: dict[str, float], tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         slow, follower = cluster.leader, cluster.node(cluster.followers[0])
-        client = cluster.client(cluster.followers[0], pipelined=False, timeout=10)
+        client = cluster.client(cluster.followers[0], exactly_once=False, timeout=10)
         with cluster.network.slowed(cluster.links(slow), **links):
             async with asyncio.timeout(10):
                 while follower.status().leader in (slow, None):

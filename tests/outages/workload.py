@@ -51,7 +51,7 @@ class Workload:
         for i in range(_CLIENTS):
             order, is_pipelined = node_ids[i:] + node_ids[:i], i % 2 == first_pipelined
             name = f"client {i + 1} ({'session' if is_pipelined else 'unary'})"
-            client = self._cluster.client(*order, timeout=CALL_TIMEOUT_S, pipelined=is_pipelined, refresh_members=4)
+            client = self._cluster.client(*order, timeout=CALL_TIMEOUT_S, exactly_once=is_pipelined, refresh_members=4)
             clients.append((name, client))
             self._clients.append(client)
             loops += [
@@ -110,7 +110,7 @@ class Workload:
     def direct_client(self, node_id: int) -> AsyncClient[bytes]:
         """Return a client that calls only this node."""
         if node_id not in self._direct:
-            self._direct[node_id] = self._cluster.client(node_id, timeout=CALL_TIMEOUT_S, pipelined=False)
+            self._direct[node_id] = self._cluster.client(node_id, timeout=CALL_TIMEOUT_S, exactly_once=False)
         return self._direct[node_id]
 
     async def read_serializably(self, node_id: int, *, timeout_s: float) -> None:

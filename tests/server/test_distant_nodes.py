@@ -37,7 +37,7 @@ async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_pa
         await cluster.settled()
         login = {"user": "root", "password": "secret"} if needs_login else {}
         if needs_login:
-            auth = cluster.client(pipelined=False).auth
+            auth = cluster.client(exactly_once=False).auth
             await asyncio.gather(auth.add_user("root", password="secret"), auth.add_role("root"))
             await auth.grant_role("root", "root")
             await auth.enable()
@@ -56,11 +56,11 @@ async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_pa
         assert not failures
 
 
-@pytest.mark.parametrize("pipelined", [False, True])
-async def test_first_call_goes_to_the_node_that_issued_the_token(tmp_path, pipelined):
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_first_call_goes_to_the_node_that_issued_the_token(tmp_path, exactly_once):
     """Another node may not know the token yet, and would spend two more round trips on a read index."""
     async with DistantCluster(tmp_path, round_trip_s=0.6) as cluster:
-        auth = cluster.client(pipelined=False).auth
+        auth = cluster.client(exactly_once=False).auth
         await asyncio.gather(auth.add_user("root", password="secret"), auth.add_role("root"))
         await auth.grant_role("root", "root")
         await auth.enable()
@@ -68,7 +68,7 @@ async def test_first_call_goes_to_the_node_that_issued_the_token(tmp_path, pipel
         async with other.listening() as other_endpoint:
             endpoints = [cluster.endpoint(cluster.leader), other_endpoint]
             for name, call in FIRST_CALLS.items():
-                async with AsyncClient(endpoints, user="root", password="secret", pipelined=pipelined) as client:
+                async with AsyncClient(endpoints, user="root", password="secret", exactly_once=exactly_once) as client:
                     await call(client)
                 assert not other.connections, name
 
@@ -85,18 +85,18 @@ def prefix_txn(number: int) -> Call[bool]:
     return Call(TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
 
 
-@pytest.mark.parametrize(("at_leader", "pipelined"), [(True, False), (False, False), (True, True)])
-async def test_transactions_that_scan_share_round_trips_and_delay_no_put(tmp_path, at_leader, pipelined):
+@pytest.mark.parametrize(("at_leader", "exactly_once"), [(True, False), (False, False), (True, True)])
+async def test_transactions_that_scan_share_round_trips_and_delay_no_put(tmp_path, at_leader, exactly_once):
     round_trip_s, workers, rounds = 0.04, 24, 5
     async with DistantCluster(tmp_path, round_trip_s=round_trip_s) as cluster:
         node_id = cluster.leader if at_leader else cluster.followers[0]
-        shared = cluster.client(node_id, pipelined=pipelined)
+        shared = cluster.client(node_id, exactly_once=exactly_once)
         await asyncio.gather(*(shared.put(f"prefix/{number}", bytes(100)) for number in range(200)))
         for _ in range(3):  # lets the write window measure the distance, even if the machine stalls meanwhile
             await shared.put("beside", "")
 
         async def work(number: int) -> None:
-            client = shared if pipelined else cluster.client(node_id, pipelined=False)
+            client = shared if exactly_once else cluster.client(node_id, exactly_once=False)
             for _ in range(rounds):
                 assert await client._connections.run(prefix_txn(number), None)
 
@@ -114,7 +114,7 @@ async def test_transactions_that_scan_share_round_trips_and_delay_no_put(tmp_pat
 async def test_large_writes_share_round_trips(tmp_path):
     round_trip_s, count = 0.5, 6
     async with DistantCluster(tmp_path, round_trip_s=round_trip_s, max_request_bytes=3 << 20) as cluster:
-        client = cluster.client(cluster.leader, pipelined=False)
+        client = cluster.client(cluster.leader, exactly_once=False)
         await client.put("key", "")
         for _ in range(2):  # the first round widens the window of Accepts
             started_at = time.monotonic()

@@ -22,7 +22,7 @@ from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until, start_task, until
 
 # The client sends either etcd's unary RPCs, or all its requests over one stream (the session stream).
-each_protocol = pytest.mark.parametrize("pipelined", [True, False], ids=["session stream", "unary"])
+each_protocol = pytest.mark.parametrize("exactly_once", [True, False], ids=["session stream", "unary"])
 
 
 @asynccontextmanager
@@ -47,8 +47,11 @@ async def run_node(directory, *, members=1, **settings):
 
 @pytest.mark.slow
 @each_protocol
-async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipelined):
-    async with run_node(tmp_path) as endpoint, AsyncClient([endpoint], pipelined=pipelined, timeout=WAIT_S) as client:
+async def test_each_request_counts_once_under_its_method_and_code(tmp_path, exactly_once):
+    async with (
+        run_node(tmp_path) as endpoint,
+        AsyncClient([endpoint], exactly_once=exactly_once, timeout=WAIT_S) as client,
+    ):
         await asyncio.gather(*(client.put(f"key/{i}", bytes(1000)) for i in range(50)))
         await asyncio.gather(*(client.get(f"key/{i}") for i in range(30)), client.get("key/", prefix=True))
         await client.delete("key/0")
@@ -87,7 +90,7 @@ async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipe
     ],
 )
 async def test_slow_write_is_logged_with_its_stage(
-    tmp_path, monkeypatch, caplog, *, pipelined, stage, owner, function, histogram
+    tmp_path, monkeypatch, caplog, *, exactly_once, stage, owner, function, histogram
 ):
     delay_s, original = 0.05, getattr(owner, function)
 
@@ -97,7 +100,7 @@ async def test_slow_write_is_logged_with_its_stage(
 
     async with (
         run_node(tmp_path, warning_unary_request_duration="40ms", warning_apply_duration="40ms") as endpoint,
-        AsyncClient([endpoint], pipelined=pipelined, timeout=WAIT_S) as client,
+        AsyncClient([endpoint], exactly_once=exactly_once, timeout=WAIT_S) as client,
     ):
         monkeypatch.setattr(owner, function, delayed)
         await client.put("secret key", "secret value")

@@ -86,7 +86,7 @@ class ProxiedCluster(VirtualCluster):
 
     async def _put_and_get(self, node_id: int) -> None:
         key, value = b"%d" % node_id, b"%f" % time.monotonic()
-        client = self.client(node_id, pipelined=False)  # a pipelined one would move to the leader
+        client = self.client(node_id, exactly_once=False)  # one with a session would move to the leader
         await client.put(key, value)
         assert (await client.get(key)).value == value
 

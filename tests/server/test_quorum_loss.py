@@ -46,11 +46,11 @@ async def test_quorum_loss_allows_only_serializable_reads(virtual_cluster: Virtu
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pipelined", [True, False])
-async def test_restarted_node_does_not_go_back(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
+@pytest.mark.parametrize("exactly_once", [True, False])
+async def test_restarted_node_does_not_go_back(virtual_cluster: VirtualCluster, exactly_once: bool) -> None:
     """The state is committed only now and then, so the crash takes back the last of these writes."""
     cluster, first = virtual_cluster, virtual_cluster.followers[0]
-    client = cluster.client(first, pipelined=pipelined)
+    client = cluster.client(first, exactly_once=exactly_once)
     for number in range(1, 21):
         await client.put("key", str(number))
     assert (await client.get("key", serializable=True)).value == b"20"

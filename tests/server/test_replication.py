@@ -24,8 +24,8 @@ def cluster(virtual_cluster: VirtualCluster) -> VirtualCluster:
 
 
 def client_per_node(cluster: VirtualCluster) -> dict[int, AsyncClient]:
-    """Return clients that stay with their node, which a pipelined one would leave for the leader."""
-    return {node_id: cluster.client(node_id, pipelined=False) for node_id in cluster.node_ids}
+    """Return clients that stay with their node, which one with a session would leave for the leader."""
+    return {node_id: cluster.client(node_id, exactly_once=False) for node_id in cluster.node_ids}
 
 
 async def value_of(client: AsyncClient, key: str) -> bytes | None:
@@ -132,7 +132,7 @@ async def test_returning_follower_catches_up_without_an_election(cluster: Virtua
 @pytest.mark.kv_cluster(nodes=5)
 async def test_minority_with_the_leader_cannot_read_or_write_and_catches_up(cluster: VirtualCluster) -> None:
     minority, majority = [cluster.leader, cluster.followers[0]], cluster.followers[1:]
-    client = cluster.client(*minority, pipelined=False)
+    client = cluster.client(*minority, exactly_once=False)
     cluster.partition(minority, majority)
 
     assert await cluster.settled(*majority) in majority
@@ -165,7 +165,7 @@ async def test_partial_partitions_stop_only_the_node_that_hears_nothing(cluster:
 async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster) -> None:
     leader = cluster.leader
     with cluster.isolated(leader):
-        write = await start_task(cluster.client(leader, pipelined=False).put("key", "value", timeout=1))
+        write = await start_task(cluster.client(leader, exactly_once=False).put("key", "value", timeout=1))
         await until(lambda: cluster.node(leader).replica.writes.pending_count)
         await cluster.kill(leader)
         with pytest.raises(UnknownOutcome):
@@ -175,7 +175,7 @@ async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster
 @pytest.mark.slow
 async def test_abandoned_write_stays_in_the_write_window_until_it_is_settled(cluster: VirtualCluster) -> None:
     follower = cluster.followers[0]
-    client, writes = cluster.client(follower, pipelined=False), cluster.node(follower).replica.writes
+    client, writes = cluster.client(follower, exactly_once=False), cluster.node(follower).replica.writes
     revision = (await client.put("key", "first")).revision
     with cluster.isolated(follower):
         with pytest.raises(UnknownOutcome):
@@ -237,10 +237,10 @@ async def test_auto_compaction(tmp_path, mode: str, retention: str, writes: int)
 async def test_history_is_linearizable_under_crashes_and_partitions(cluster: VirtualCluster) -> None:
     recorder = Recorder()
 
-    def caller(node_id: int, *, pipelined: bool) -> Callable[[], Awaitable[object]]:
+    def caller(node_id: int, *, exactly_once: bool) -> Callable[[], Awaitable[object]]:
         others = set(cluster.node_ids) - {node_id}
-        client = cluster.client(node_id, *others, pipelined=pipelined, timeout=3)
-        operations = RandomOperations(recorder, f"{node_id}.{pipelined}")
+        client = cluster.client(node_id, *others, exactly_once=exactly_once, timeout=3)
+        operations = RandomOperations(recorder, f"{node_id}.{exactly_once}")
 
         async def call() -> None:
             await operations.send_next(client)
@@ -248,7 +248,9 @@ async def test_history_is_linearizable_under_crashes_and_partitions(cluster: Vir
 
         return call
 
-    callers = [caller(node_id, pipelined=pipelined) for node_id in cluster.node_ids for pipelined in (True, False)]
+    callers = [
+        caller(node_id, exactly_once=exactly_once) for node_id in cluster.node_ids for exactly_once in (True, False)
+    ]
     async with repeating(*callers) as progress:
         for choose_victim in (lambda: cluster.leader, lambda: cluster.followers[0]):
             await progress()

@@ -100,7 +100,7 @@ def test_random_session_messages_leave_every_node_serving(cluster: InProcessClus
             cluster.wait_settled()
     assert sessions
     for endpoint in cluster.endpoints:
-        with Client(endpoint, pipelined=False, timeout=WAIT_S, **cluster.client_options) as client:
+        with Client(endpoint, exactly_once=False, timeout=WAIT_S, **cluster.client_options) as client:
             assert cluster.certs is None or client.get("b") is None  # the fuzzing user may not write it
             client.put("key", endpoint)
             assert client.get("key").value == endpoint.encode()

@@ -73,11 +73,13 @@ async def test_watches_and_waiters_move_to_another_node(virtual_cluster: Virtual
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pipelined", [True, False])
-async def test_node_refuses_exactly_the_calls_that_would_wait(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
+@pytest.mark.parametrize("exactly_once", [True, False])
+async def test_node_refuses_exactly_the_calls_that_would_wait(
+    virtual_cluster: VirtualCluster, exactly_once: bool
+) -> None:
     cluster = virtual_cluster
     stalled, others = pick(cluster, "follower")
-    client = cluster.client(stalled, pipelined=pipelined, timeout=2.0)
+    client = cluster.client(stalled, exactly_once=exactly_once, timeout=2.0)
     async with client.lease(3) as lease:
         await client.put("key", "before", lease=lease.lease_id)
         async with stalled_state(cluster, stalled):
@@ -88,7 +90,7 @@ async def test_node_refuses_exactly_the_calls_that_would_wait(virtual_cluster: V
             for call in (lambda: write, lambda: client.get("key"), client.watch("key").__aenter__):
                 with pytest.raises(Unavailable, match="stepped aside: the disk has stalled"):
                     await call()
-            newcomer = cluster.client(stalled, *others, pipelined=pipelined, timeout=1.0)
+            newcomer = cluster.client(stalled, *others, exactly_once=exactly_once, timeout=1.0)
             assert (await newcomer.get("key")).value == b"before"
         await until(lambda: not cluster.node(stalled).health.impairments)
         assert (await client.get("other")).value == b"during"
@@ -128,7 +130,7 @@ async def test_writes_resume_beside_a_slow_follower_after_each_stall(tmp_path: P
     async with cluster:
         await asyncio.sleep(5.0)  # for the priority to take effect
         stalled, (slow, healthy) = cluster.leader, cluster.followers
-        client = cluster.client(healthy, pipelined=False)
+        client = cluster.client(healthy, exactly_once=False)
 
         async def write_for(seconds: float) -> None:
             for _ in range(round(seconds / 0.2)):
@@ -162,7 +164,7 @@ async def test_write_in_progress_is_answered_after_the_stall(virtual_cluster: Vi
     cluster = virtual_cluster
     stalled, _ = pick(cluster, "follower")
     async with stalled_state(cluster, stalled):
-        write = asyncio.create_task(cluster.client(stalled, pipelined=False).put("key", "value"))
+        write = asyncio.create_task(cluster.client(stalled, exactly_once=False).put("key", "value"))
         await asyncio.sleep(MOVED_WITHIN_S)
     assert (await write).revision
 

@@ -21,7 +21,7 @@ async def test_write_in_flight_is_answered_after_its_node_had_no_leader(
     node_id = virtual_cluster.leader if role == "leader" else virtual_cluster.followers[0]
     # With a password and without TLS, the client keeps to its endpoint instead of sending the write to the next leader.
     client = virtual_cluster.client(node_id, user="app", password="unused")
-    neighbour = virtual_cluster.client(node_id, pipelined=False)
+    neighbour = virtual_cluster.client(node_id, exactly_once=False)
     await client.put("opens the session", "")
 
     with virtual_cluster.isolated(node_id):
@@ -68,7 +68,7 @@ async def test_unary_call_takes_the_answer_to_an_attempt_that_it_has_repeated(
     virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delay_consensus(virtual_cluster, monkeypatch, 0.6)
-    client = virtual_cluster.client(timeout=1, pipelined=False)  # each endpoint's share of that is too short
+    client = virtual_cluster.client(timeout=1, exactly_once=False)  # each endpoint's share of that is too short
     assert await client.get("key") is None
     async with client.lease(ttl=60) as lease:
         assert lease.is_held

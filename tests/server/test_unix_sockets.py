@@ -51,7 +51,7 @@ def test_socket_replaces_a_stale_file_and_is_removed(path, monkeypatch):
         with Client("unix://kv.sock", timeout=WAIT_S) as client, client.watch("key") as watch:
             client.put("key", "value")
             assert next(watch).value == b"value"
-        with Client.from_url(f"unix://{path}?pipelined=false", timeout=WAIT_S) as client:
+        with Client.from_url(f"unix://{path}?exactly_once=false", timeout=WAIT_S) as client:
             assert client.get("key").value == b"value"
         assert http_get(f"unix://{path}", "/livez", timeout_s=WAIT_S) == "ok\n"
     assert not path.exists()

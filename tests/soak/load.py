@@ -47,7 +47,9 @@ class SoakLoad:
                 group.create_task(self._watch("permanent watcher", events_per_connection=1 << 60)),
                 group.create_task(self._watch("reconnecting watcher", events_per_connection=200)),
             ]
-            clients = [self._read_and_write(i, pipelined=pipelined) for i in NODE_IDS for pipelined in (False, True)]
+            clients = [
+                self._read_and_write(i, exactly_once=exactly_once) for i in NODE_IDS for exactly_once in (False, True)
+            ]
             await asyncio.wait([group.create_task(client) for client in (*clients, self._use_leases())])
 
             async def is_complete() -> bool:
@@ -66,19 +68,19 @@ class SoakLoad:
         """Return a client of all nodes that tries the node `first` before the others."""
         return self._cluster.connect("app", sorted(NODE_IDS, key=lambda i: i != first), **options)
 
-    async def _read_and_write(self, node_id: int, *, pipelined: bool) -> None:
+    async def _read_and_write(self, node_id: int, *, exactly_once: bool) -> None:
         """Send random operations.
 
         A pipelined client uses kvstore's streaming API and fails over. Otherwise the client uses etcd's unary RPCs
         with a password, and stays with its node even during a partition.
         """
-        name = f"{'pipelined' if pipelined else 'unary'}{node_id}"
+        name = f"{'pipelined' if exactly_once else 'unary'}{node_id}"
         rng, operations = Random(name), RandomOperations(self.recorder, name, value_bytes=256)
         while not self._is_stopping:
             async with (
                 self._connect(node_id)
-                if pipelined
-                else self._cluster.connect("app", [node_id], pipelined=False, user="app", password=PASSWORD)
+                if exactly_once
+                else self._cluster.connect("app", [node_id], exactly_once=False, user="app", password=PASSWORD)
             ) as client:
                 for _ in range(rng.randrange(100, 400)):
                     await asyncio.sleep(_TICK_S - time.monotonic() % _TICK_S)
@@ -112,7 +114,7 @@ class SoakLoad:
         for node_id in itertools.cycle(NODE_IDS):
             with suppress(Unavailable, DeadlineExceeded, ResourceExhausted):
                 async with (
-                    self._connect(node_id, timeout=WAIT_S, pipelined=False) as client,
+                    self._connect(node_id, timeout=WAIT_S, exactly_once=False) as client,
                     client.watch(
                         "mixed/", prefix=True, start_revision=self._last_revisions[name] + 1, prev_kv=True
                     ) as watch,

@@ -119,8 +119,8 @@ async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: f
         cluster.wipe(node_id)
     await asyncio.sleep(duration_s)
     if fault == "isolate":  # shows that the partition is real
-        # A read through the isolated node must fail. `pipelined=False` sends it as a plain unary RPC.
-        async with cluster.connect("app", [node_id], pipelined=False, timeout=0.5) as client:
+        # A read through the isolated node must fail. `exactly_once=False` sends it as a plain unary RPC.
+        async with cluster.connect("app", [node_id], exactly_once=False, timeout=0.5) as client:
             with pytest.raises(KvError):
                 await client.get("mixed/0")  # any key that the user "app" may read
     for link in cut:

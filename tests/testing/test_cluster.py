@@ -33,7 +33,7 @@ def client_of(cluster: InProcessCluster, *node_ids: int, timeout: float = WAIT_S
     In the latter case pipelining is turned off, because a client that pipelines its requests reconnects to the leader.
     """
     endpoints = [cluster.endpoint(i) for i in node_ids or cluster.node_ids]
-    return Client(endpoints, timeout=timeout, pipelined=not node_ids)
+    return Client(endpoints, timeout=timeout, exactly_once=not node_ids)
 
 
 def open_files() -> set[object]:

@@ -162,7 +162,7 @@ class VirtualCluster(ClusterLayout):
         return next(filter(self._servers.leads_majority, self._servers.running), None)
 
     async def _enable_auth(self) -> None:
-        async with AsyncClient(self.endpoints, timeout=WAIT_S, pipelined=False, **self.client_options) as client:
+        async with AsyncClient(self.endpoints, timeout=WAIT_S, exactly_once=False, **self.client_options) as client:
             if "root" not in await client.auth.users():
                 await client.auth.add_user("root", password=None)
                 await client.auth.add_role("root")

@@ -47,7 +47,7 @@ async def test_timers_fire_while_a_job_waits_for_them() -> None:
 @pytest.mark.slow
 async def test_lease_outlives_a_partitioned_leader_and_then_expires(virtual_cluster: VirtualCluster) -> None:
     old_leader, others = virtual_cluster.leader, virtual_cluster.followers
-    client = virtual_cluster.client(*others, pipelined=False)
+    client = virtual_cluster.client(*others, exactly_once=False)
     await client.put("key", "value", ttl=10)
     granted_at = time.monotonic()
     with virtual_cluster.isolated(old_leader):

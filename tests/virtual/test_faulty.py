@@ -15,7 +15,7 @@ from tests.virtual.faulty import FaultyCluster
 @pytest.mark.parametrize("loses_power", [False, True])
 async def test_only_a_power_loss_discards_what_is_not_synced(loses_power: bool, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
-        client = cluster.client(pipelined=False)
+        client = cluster.client(exactly_once=False)
         await client.put("synced", "")
         with cluster.stalled(1, LOG):
             with pytest.raises(KvError):
@@ -30,7 +30,7 @@ async def test_only_a_power_loss_discards_what_is_not_synced(loses_power: bool, 
 @pytest.mark.parametrize("fault", ["pause", "cut", "delay"])
 async def test_call_waits_for_the_end_of_a_fault(fault: str, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
-        client, links = cluster.client(pipelined=False), cluster.links(1, with_clients=True)
+        client, links = cluster.client(exactly_once=False), cluster.links(1, with_clients=True)
         await client.put("key", "old")
         faults = {
             "pause": cluster.machine(1).paused(),

@@ -57,9 +57,9 @@ class ConnectionManager:
     Until then, a call from any other loop is refused before it has any effect.
     """
 
-    def __init__(self, context: ClientContext, *, pipelined: bool) -> None:
+    def __init__(self, context: ClientContext, *, exactly_once: bool) -> None:
         self.context = context
-        self._pipelined = pipelined
+        self._exactly_once = exactly_once
         self._pipeline: Pipeline | None = None
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -120,7 +120,7 @@ class ConnectionManager:
         if pipeline is None or pipeline.loop is not asyncio.get_running_loop():
             if self._closed:
                 raise ClientClosed
-            if not self._pipelined:
+            if not self._exactly_once:
                 return None
             pipeline = self._pipeline = Pipeline(self.context, self.pool())
         return pipeline if pipeline.is_supported else None
@@ -128,7 +128,7 @@ class ConnectionManager:
     def can_pipeline(self, call: PendingCall) -> bool:
         """Return whether `call` should try the session stream. Thread-safe."""
         pipeline = self._pipeline
-        if not self._pipelined or (pipeline is not None and not pipeline.is_supported):
+        if not self._exactly_once or (pipeline is not None and not pipeline.is_supported):
             return False
         if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES or (call.is_read and self.context.is_transient):
             return False

@@ -68,9 +68,9 @@ class Client(Blocking[AsyncClient[V]]):
             If None, the environment gives them, and the timeout and credentials not given here; see `from_env`.
         timeout: Default time limit per call in seconds, including retries; by default 5.
         values: The format of values: `TEXT`, `JSON`, another `Codec`, `"text"` or `"json"`. By default they are bytes.
-        pipelined: Whether to batch calls on a session stream, which also lets writes be retried after a lost
-            connection. Opening the session costs one write, so False is faster for a client that makes only one or two
-            calls. Against etcd the client falls back to unary RPCs.
+        exactly_once: Whether to open a session, which costs one write. In it, calls are batched, go to the leader, and
+            are retried without being applied twice. With False, and against etcd, each call is a unary RPC, and a write
+            whose connection breaks raises `UnknownOutcome`.
         refresh_members: Update the endpoints from the member list at the first call, and then at this interval in
             seconds, so that the client keeps working as nodes are replaced. None keeps the endpoints fixed.
         ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
@@ -96,7 +96,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         values: Codec[V] | Literal["bytes"] | None = None,
-        pipelined: bool = True,
+        exactly_once: bool = True,
         refresh_members: Duration | None = None,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
@@ -126,7 +126,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         values: Codec[V] | str | None = None,
-        pipelined: bool = True,
+        exactly_once: bool = True,
         refresh_members: Duration | None = None,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
@@ -138,7 +138,7 @@ class Client(Blocking[AsyncClient[V]]):
             endpoints,
             timeout=timeout,
             values=check_codec(values),
-            pipelined=pipelined,
+            exactly_once=exactly_once,
             refresh_members=refresh_members,
             ca_cert=ca_cert,
             cert=cert,
@@ -173,7 +173,7 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
-                `timeout`, `pipelined`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+                `timeout`, `exactly_once`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
         Raises:
@@ -528,7 +528,7 @@ class Client(Blocking[AsyncClient[V]]):
         """Atomically add to a counter, and return its new value. The key keeps its lease.
 
         The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
-        exactly once. Against etcd, or with `pipelined=False`, this falls back to `update`, which is much slower.
+        exactly once. Against etcd, or with `exactly_once=False`, this falls back to `update`, which is much slower.
 
         Args:
             by: The amount to add, which may be negative.

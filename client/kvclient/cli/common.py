@@ -88,7 +88,7 @@ class Settings:
         url = f"https://{endpoint}" if "https://" in self.endpoints.lower() else endpoint
         timeout_s = min(self.timeout_s, diagnosis.TIMEOUT_S)
         try:
-            with self.credentials.connect(Client, url, timeout=timeout_s, pipelined=False) as client:
+            with self.credentials.connect(Client, url, timeout=timeout_s, exactly_once=False) as client:
                 return diagnosis.describe_missing_quorum(client.members(serializable=True))
         except (KvError, click.UsageError, KeyboardInterrupt):  # the original error matters more
             return None

@@ -131,8 +131,8 @@ async def test_flood_of_guesses_lets_others_log_in():
         async with checker.wait_in_queue(account, user):
             return await checker.verify(stored, password)
 
-    pipelined = [connect("attacker") for _ in range(20)]
-    waiting = [asyncio.create_task(log_in("wrong", account)) for account in pipelined * 2]
+    exactly_once = [connect("attacker") for _ in range(20)]
+    waiting = [asyncio.create_task(log_in("wrong", account)) for account in exactly_once * 2]
     await asyncio.sleep(0)
     assert await log_in("right", connect("attacker"))
     waiting += [asyncio.create_task(log_in("wrong", connect("attacker"))) for _ in range(100)]

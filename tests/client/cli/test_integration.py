@@ -23,7 +23,7 @@ def cli(monkeypatch, endpoint) -> CliRunner:
 
 @pytest.fixture
 def client(endpoint):
-    with Client(endpoint, pipelined=False, timeout=WAIT_S) as client:
+    with Client(endpoint, exactly_once=False, timeout=WAIT_S) as client:
         yield client
 
 

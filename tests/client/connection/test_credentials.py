@@ -1,6 +1,6 @@
 """The client's TLS and logins, against kvstore and etcd: error messages, certificate rotation and revoked tokens.
 
-The fixtures `endpoint` and `server` do not use TLS. A `pipelined` client batches its calls on one stream.
+The fixtures `endpoint` and `server` do not use TLS. A `exactly_once` client batches its calls on one stream.
 """
 
 import asyncio
@@ -83,8 +83,8 @@ def put_error_message(client: Client) -> str:
     return str(error.value)
 
 
-@pytest.mark.parametrize("pipelined", [True, False])
-def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, pipelined):
+@pytest.mark.parametrize("exactly_once", [True, False])
+def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, exactly_once):
     ours, foreign = tls_options(certs), tls_options(tmp_path)
     for endpoint, options, cause in [
         (tls_endpoint, {**ours, "ca_cert": foreign["ca_cert"]}, "not signed by a trusted CA"),
@@ -96,7 +96,7 @@ def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, pipelined)
         (tls_endpoint, {}, "use https://"),
         (server.endpoint, ours, "not use TLS"),
     ]:
-        with Client(endpoint, pipelined=pipelined, **options) as client:
+        with Client(endpoint, exactly_once=exactly_once, **options) as client:
             assert cause in put_error_message(client)
 
 

@@ -20,7 +20,7 @@ FOREVER_S = 3600
 @pytest.fixture
 def client(virtual_cluster):
     """A client that sends each request as its own RPC, instead of batching them on one stream."""
-    return AsyncClient(virtual_cluster.endpoints, timeout=FOREVER_S, pipelined=False)
+    return AsyncClient(virtual_cluster.endpoints, timeout=FOREVER_S, exactly_once=False)
 
 
 def begin_outage(monkeypatch, *, after_requests: int) -> None:
@@ -66,14 +66,17 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 # With less time left than the first backoff, a call fails without suspending. Repeating it must let the loop run.
 @pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [1, BACKOFF_INITIAL_S * 0.9])
-@pytest.mark.parametrize(("pipelined", "until_seen"), [(False, 3), (True, 1)])
-async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelined, until_seen):
+@pytest.mark.parametrize(("exactly_once", "until_seen"), [(False, 3), (True, 1)])
+async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, exactly_once, until_seen):
     async with client:
         await client.lock("door", ttl=FOREVER_S).acquire()
         # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
         # watches the key ahead of its own, and revokes the lease. A session stream carries all but the watch.
         for requests in range(until_seen + 2):
-            async with AsyncClient(client.endpoints, timeout=5, pipelined=pipelined) as waiter, asyncio.timeout(7):
+            async with (
+                AsyncClient(client.endpoints, timeout=5, exactly_once=exactly_once) as waiter,
+                asyncio.timeout(7),
+            ):
                 lock = waiter.lock("door", ttl=FOREVER_S)
                 with monkeypatch.context() as patch:
                     begin_outage(patch, after_requests=requests)
@@ -87,9 +90,9 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelin
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pipelined", [False, True])
-async def test_lock_released_during_an_outage_is_freed_afterwards(client, virtual_cluster, pipelined):
-    async with client, AsyncClient(client.endpoints, pipelined=pipelined) as holder:
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_lock_released_during_an_outage_is_freed_afterwards(client, virtual_cluster, exactly_once):
+    async with client, AsyncClient(client.endpoints, exactly_once=exactly_once) as holder:
         lock = holder.lock("door", ttl=FOREVER_S)
         assert await lock.acquire(timeout=WAIT_S)
         await virtual_cluster.kill(1)

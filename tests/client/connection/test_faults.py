@@ -75,7 +75,7 @@ FAULTS = {  # injected after the whole request has been received
 @pytest.fixture
 def connect(connect):
     """Send each call as a unary RPC. By default calls are pipelined on one stream; tests/client/session tests that."""
-    return partial(connect, pipelined=False)
+    return partial(connect, exactly_once=False)
 
 
 @pytest.mark.slow

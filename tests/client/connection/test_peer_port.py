@@ -11,10 +11,10 @@ from tests.waiting import WAIT_S
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pipelined", [True, False])
-async def test_every_kind_of_call_works_and_fails_over(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
+@pytest.mark.parametrize("exactly_once", [True, False])
+async def test_every_kind_of_call_works_and_fails_over(virtual_cluster: VirtualCluster, exactly_once: bool) -> None:
     addresses = [virtual_cluster.peer_address(node_id) for node_id in virtual_cluster.node_ids]
-    async with AsyncClient(addresses, pipelined=pipelined, timeout=WAIT_S) as client:
+    async with AsyncClient(addresses, exactly_once=exactly_once, timeout=WAIT_S) as client:
         assert [status.member_id for status in await client.status()] == [1, 2, 3]
         async with client.watch("key") as events, client.lock("lock"):
             await virtual_cluster.kill(1)

@@ -15,7 +15,7 @@ from tests.virtual.cluster import VirtualCluster
 
 MB = 1_000_000
 VALUE = bytes(MB)
-each_transport = pytest.mark.parametrize("pipelined", [True, False], ids=["stream", "unary"])
+each_transport = pytest.mark.parametrize("exactly_once", [True, False], ids=["stream", "unary"])
 
 
 def slow_link(endpoint: str, bytes_per_s: float) -> TcpProxy:
@@ -59,9 +59,9 @@ def megabytes_carried(proxies: list[TcpProxy]) -> float:
         (1, 40_000, 30),
     ],
 )
-async def test_list_is_sent_once(virtual_cluster, pipelined, megabytes, bytes_per_s, timeout_s):
+async def test_list_is_sent_once(virtual_cluster, exactly_once, megabytes, bytes_per_s, timeout_s):
     await fill(virtual_cluster, megabytes)
-    async with behind_slow_links(virtual_cluster, bytes_per_s, timeout=timeout_s, pipelined=pipelined) as (
+    async with behind_slow_links(virtual_cluster, bytes_per_s, timeout=timeout_s, exactly_once=exactly_once) as (
         client,
         proxies,
     ):
@@ -88,7 +88,7 @@ CALLS = {  # each moves one megabyte
 @pytest.mark.slow
 @each_transport
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster, tmp_path, pipelined, call):
+async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster, tmp_path, exactly_once, call):
     await fill(virtual_cluster, 1)
 
     async def chatter() -> None:
@@ -99,7 +99,7 @@ async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster,
                 await asyncio.sleep(3)
 
     direct = virtual_cluster.client()
-    async with behind_slow_links(virtual_cluster, 100_000, timeout=14, pipelined=pipelined) as (client, proxies):
+    async with behind_slow_links(virtual_cluster, 100_000, timeout=14, exactly_once=exactly_once) as (client, proxies):
         chatting = asyncio.create_task(chatter())
         await asyncio.sleep(0.1)
         await call(client, tmp_path)
@@ -110,9 +110,9 @@ async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster,
 
 @pytest.mark.slow
 @each_transport
-async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster, pipelined):
+async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster, exactly_once):
     await fill(virtual_cluster, 1)
-    async with behind_slow_links(virtual_cluster, MB, timeout=10, pipelined=pipelined) as (client, proxies):
+    async with behind_slow_links(virtual_cluster, MB, timeout=10, exactly_once=exactly_once) as (client, proxies):
         get = asyncio.create_task(client.get("large/0"))
         await asyncio.sleep(0.3)
         for connection in proxies[0].connections:
@@ -123,7 +123,7 @@ async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster,
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 async def test_upload_may_take_minutes(virtual_cluster):
-    async with behind_slow_links(virtual_cluster, 80_000, timeout=300, pipelined=False) as (client, proxies):
+    async with behind_slow_links(virtual_cluster, 80_000, timeout=300, exactly_once=False) as (client, proxies):
         await asyncio.gather(*(client.put(f"key{number}", VALUE) for number in range(6)))
     assert megabytes_carried(proxies) < 6.1
 
@@ -143,7 +143,7 @@ async def test_small_calls_overtake_large_responses(virtual_cluster, monkeypatch
     monkeypatch.setattr(grpc, "STREAM_WINDOW_BYTES", 32 * MB)
     await fill(virtual_cluster, 24 // lists)
     loop, waits_s = asyncio.get_running_loop(), []
-    async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, pipelined=False) as (client, proxies):
+    async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, exactly_once=False) as (client, proxies):
         async with client.lease(ttl=5):
             for connection in proxies[0].connections:  # or the link itself would queue megabytes
                 connection.listener.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)

@@ -32,9 +32,9 @@ def test_ttl_is_set_only_when_the_counter_is_created(client) -> None:
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
-@pytest.mark.parametrize("pipelined", [True, False])
-async def test_counter_with_a_ttl_counts_in_fixed_windows(virtual_cluster, pipelined) -> None:
-    async with AsyncClient(virtual_cluster.endpoints, pipelined=pipelined) as client:
+@pytest.mark.parametrize("exactly_once", [True, False])
+async def test_counter_with_a_ttl_counts_in_fixed_windows(virtual_cluster, exactly_once) -> None:
+    async with AsyncClient(virtual_cluster.endpoints, exactly_once=exactly_once) as client:
         for _window in range(2):
             assert sorted(await asyncio.gather(*(client.incr("n", ttl=6) for _ in range(3)))) == [1, 2, 3]
             await asyncio.sleep(4)

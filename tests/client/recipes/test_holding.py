@@ -107,7 +107,7 @@ class History:
         self.cluster, self.cli, self.export = cluster, cli, str(directory / "export.jsonl")
         self.rng = random.Random(seed)
         self.operator = cluster.client()
-        self.clients = [cluster.client(timeout=5), cluster.client(1, timeout=5, pipelined=False)]
+        self.clients = [cluster.client(timeout=5), cluster.client(1, timeout=5, exactly_once=False)]
         self.workers: list[Worker] = []
         self.shared: dict[tuple[str, bool, str], Any] = {}
         self.revisions: list[int] = []

@@ -40,9 +40,9 @@ def delay_consensus(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, de
     """Make every request that needs the leader take `delay_s`, at every node."""
 
     def delayed(request: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-        async def call(*arguments: object) -> object:
+        async def call(*arguments: object, **options: object) -> object:
             await asyncio.sleep(delay_s)
-            return await request(*arguments)
+            return await request(*arguments, **options)
 
         return call
 

@@ -25,6 +25,7 @@ STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdse
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 UNKNOWN_OPERATION = "etcdserver: key not found"  # its other cause is `ignore_value`, which this client never sends
 NO_LEADER = "etcdserver: no leader"
+NO_SPACE = "etcdserver: mvcc: database space exceeded"
 NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
 TOO_EXPENSIVE_MESSAGE = "etcdserver: request is too expensive"

@@ -23,6 +23,7 @@ from kvclient import errors
 from kvclient._connection.calls import parse_put
 from kvclient._connection.retry import (
     INVALID_TOKEN,
+    NO_SPACE,
     TOO_EXPENSIVE_MESSAGE,
     Failure,
     is_stale_token,
@@ -435,11 +436,7 @@ class SessionEngine:
         elif rejection.outcome_unknown and not call.is_read:
             self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
         else:
-            # An invalid or too expensive request cannot have been applied by an earlier attempt either.
-            rejects_every_attempt = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(
-                TOO_EXPENSIVE_MESSAGE
-            )
-            maybe_applied = call.in_doubt and not rejects_every_attempt
+            maybe_applied = call.in_doubt and not _covers_every_attempt(failure)
             self._fail(call, pending.call_error(failure, maybe_applied=maybe_applied, is_read=call.is_read))
 
     def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:
@@ -471,3 +468,10 @@ class SessionEngine:
         call.state = _DONE
         if not call.is_read:
             self._writes.remove(call)
+
+
+def _covers_every_attempt(rejection: Failure) -> bool:
+    """Return whether the rejection of a retry proves that no earlier attempt was applied either."""
+    # Every node refuses an invalid request. The others come from the state machine, which repeats its first answer.
+    codes = (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND)
+    return rejection.code in codes or rejection.message.startswith((TOO_EXPENSIVE_MESSAGE, NO_SPACE))

@@ -157,6 +157,25 @@ def test_in_doubt_write_is_retried_until_its_deadline(driver):
     assert (on_lost_stream.future.outcome, rejected_call.future.outcome) == (PutResult(5), PutResult(6))
 
 
+@pytest.mark.parametrize(
+    ("code", "text", "kind"),
+    [
+        (Code.NOT_FOUND, "etcdserver: requested lease not found", errors.NotFound),
+        (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision", errors.FutureRevision),
+        (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", errors.ResourceExhausted),
+        (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", errors.UnknownOutcome),
+    ],
+)
+def test_rejected_retry_is_definite_if_the_state_machine_has_answered(driver, code, text, kind):
+    call = put()
+    driver.open_and_send(call)
+    driver.lose_stream()
+    driver.open_stream()
+    assert driver.take_sequences() == [1]
+    driver.reject(sequence=1, error=Error(code=code, message=text))
+    assert type(call.future.outcome) is kind
+
+
 def test_unavailable_read_is_retried(driver):
     call = get()
     driver.open_and_send(call)

@@ -14,7 +14,16 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import SIZE_MESSAGE_PARTS
-from kvclient.errors import Code, FutureRevision, KvError, PartlyApplied, PlanConflict, PlanTooLarge, RequestRejected
+from kvclient.errors import (
+    Code,
+    FutureRevision,
+    KvError,
+    PartlyApplied,
+    PermissionDenied,
+    PlanConflict,
+    PlanTooLarge,
+    RequestRejected,
+)
 from kvclient.model.keys import KeyRange, prefix_range, single_key, to_printable
 from kvclient.model.results import KeyValue, RangeResult, V
 
@@ -22,6 +31,7 @@ __all__ = ["Difference", "HistoryGap", "Plan"]
 
 T = TypeVar("T")
 
+_ATOMIC_KEYS_MAX: Final = 20_000  # kvstore takes 40,000 comparisons and operations, whatever its flags
 _STEP_KEYS: Final = 4096
 _STEP_BYTES: Final = 1 << 20
 # The list lengths of nested transactions add up toward the server's limit, so three levels of this length fit.
@@ -140,6 +150,14 @@ class KeyReader:
 
     async def get_each(self, keys: list[bytes], revision: int) -> AsyncIterator[KeyValue]:
         """Yield those of the sorted `keys` that exist, however large their values are."""
+        span = KeyRange(keys[0], keys[-1] + b"\0")
+        # A scan costs the server far less for each key, and the keys of a large file are usually neighbors.
+        if len(keys) > calls.TXN_OPERATIONS_MAX and await self._has_at_most(2 * len(keys), span):
+            wanted = set(keys)
+            async for kv in self.scan(span, revision):
+                if self.namespace + kv.key in wanted:
+                    yield kv
+            return
         start, count = 0, calls.TXN_OPERATIONS_MAX
         while start < len(keys):
             call = calls.get_many(keys[start : start + count], revision=revision, serializable=False)
@@ -154,6 +172,14 @@ class KeyReader:
             for read in result.results:
                 if isinstance(read, RangeResult) and read.kvs:
                     yield calls.strip_namespace(read.kvs[0], self.namespace)
+
+    async def _has_at_most(self, count: int, keys: KeyRange) -> bool:
+        """Return whether the user may read a range, and it has no more than `count` keys."""
+        try:
+            found = await self.connections.run_unary(calls.range_(keys, count_only=True), self.timeout_s)
+        except PermissionDenied:
+            return False
+        return found.count <= count
 
 
 class Planner:
@@ -270,6 +296,8 @@ class Planner:
 
     async def _send(self, writes: Sequence[Difference[bytes]], guards: Sequence[rpc.Compare] = ()) -> int | None:
         """Write in one transaction and return its revision, or None if a written key or a guard has changed."""
+        if len(writes) > _ATOMIC_KEYS_MAX:  # building the request would take kilobytes of memory for each key
+            raise self._too_large(writes, f"more than {_ATOMIC_KEYS_MAX} keys")
         request = _nested_txn([*map(self._guard, writes), *guards], [*map(self._operation, writes)])
         call: calls.Call[int]
         call = calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, lambda txn: txn.header.revision, is_read=False)
@@ -280,15 +308,7 @@ class Planner:
         except RequestRejected as error:
             if not _is_about_size(error):
                 raise
-            if len(writes) == 1:
-                what, remedy = f"'{to_printable(writes[0].key)}'", "raise the servers' --max-request-bytes"
-            else:
-                what, remedy = f"{len(writes)} keys", "allow several with --in-steps, or in Python with atomic=False"
-            message = (
-                f"the change of {what} ({request.ByteSize()} bytes) does not fit in one transaction "
-                f"({error.message}); {remedy}"
-            )
-            raise PlanTooLarge(code=error.code, message=message, endpoint=error.endpoint) from None
+            raise self._too_large(writes, f"{request.ByteSize()} bytes; {error.message}") from None
 
     def _guard(self, item: Difference[bytes]) -> rpc.Compare:
         key = self._reader.namespace + item.key
@@ -307,7 +327,19 @@ class Planner:
             f"{what} changed after revision {plan.base_revision}, so the plan was not written; "
             "review the changes and try again"
         )
-        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._reader.connections.context.endpoints[0])
+        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+
+    def _too_large(self, writes: Sequence[Difference[bytes]], reason: str) -> PlanTooLarge:
+        if len(writes) == 1:
+            what, remedy = f"'{to_printable(writes[0].key)}'", "raise the servers' --max-request-bytes"
+        else:
+            what, remedy = f"{len(writes)} keys", "allow several with --in-steps, or in Python with atomic=False"
+        message = f"the change of {what} does not fit in one transaction ({reason}); {remedy}"
+        return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._endpoint)
+
+    @property
+    def _endpoint(self) -> str:
+        return self._reader.connections.context.endpoints[0]
 
 
 async def put_many(

@@ -109,3 +109,21 @@ def test_put_many_keeps_to_its_namespace_and_prefix(client):
         with pytest.raises((ValueError, TypeError)):
             app.put_many(values, prune=prune)
     assert contents(client) == {"app/k": "[1]", "other": "1"}
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_put_many_neither_changes_nor_needs_the_keys_between_its_own(virtual_cluster):
+    root, keys = virtual_cluster.client(), [f"{folder}/{number}" for folder in "ac" for number in range(70)]
+    await root.put("b", "secret")
+    for expected in (len(keys), 0):
+        assert len((await root.put_many(dict.fromkeys(keys, "1"))).differences) == expected
+    for name in ("root", "writer"):
+        await root.auth.add_user(name, "password")
+        await root.auth.add_role(name)
+        await root.auth.grant_role(name, name)
+    for folder in ("a/", "c/"):
+        await root.auth.grant_permission("writer", "readwrite", folder, prefix=True)
+    await root.auth.enable()
+    async with AsyncClient(virtual_cluster.endpoints, user="writer", password="password", timeout=WAIT_S) as writer:
+        assert len((await writer.put_many(dict.fromkeys(keys, "2"))).differences) == len(keys)
+        assert len((await writer.rollback("a/", prefix=True)).differences) == 70

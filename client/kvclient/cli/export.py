@@ -124,6 +124,7 @@ def _write_lines(pairs: Iterator[tuple[bytes, bytes]], output: IO[bytes]) -> int
 @click.option(
     "--format", "file_format", type=click.Choice(formats.READABLE), help="[default: by FILE's name, or jsonl]"
 )
+@click.option("--document", type=click.IntRange(1), metavar="N", help="Which of several YAML documents to read.")
 @click.option("--prune", is_flag=True, help="Delete the keys under FOLDER that FILE lacks. Asks first.")
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
@@ -136,6 +137,7 @@ def import_(
     *,
     prefix: bytes | None,
     file_format: str | None,
+    document: int | None,
     prune: bool,
     yes: bool,
     dry_run: bool,
@@ -169,28 +171,31 @@ def import_(
     folder = to_folder(prefix or b"")
     name = "standard input" if file == "-" else file
     values: dict[bytes, bytes] = {}
+    streamed_lines = 0
     try:
         source = click.get_current_context().with_resource(_open_input(file))
         file_format = file_format or formats.format_of(file, first_line=source.readline())
         source.seek(0)
-        is_streamed = file_format == "jsonl" and not prune
-        if is_streamed:
-            count = sum(1 for _ in formats.parse_lines(source, folder))  # finds any error before the first write
+        if document and file_format != "yaml":
+            raise click.UsageError(f"--document is for YAML, but {name} is read as {file_format}")
+        if file_format != "jsonl":
+            values = formats.read_tree(source.read(), file_format, folder, document=document)
+        elif prune:
+            values = dict(formats.parse_lines(source, folder))
         else:
-            values = formats.read_all(source, file_format, folder)
-            count = len(values)
+            streamed_lines = sum(1 for _ in formats.parse_lines(source, folder))  # finds any error before a write
     except OSError as error:
         raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
     except formats.FormatError as error:
         fail(ExitCode.USAGE, f"{name}: {error}")
-    if not count and prune:
-        fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
-    if not count:
-        print_error(f"{name} has no keys, so nothing was written")
-    elif is_streamed:
-        _import_stream(settings, source, count, dry_run=dry_run)
-    else:
+    if streamed_lines:
+        _import_stream(settings, source, streamed_lines, dry_run=dry_run)
+    elif values:
         _import_at_once(settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, in_steps=in_steps)
+    elif prune:
+        fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
+    else:
+        print_error(f"{name} has no keys, so nothing was written")
 
 
 def _import_at_once(

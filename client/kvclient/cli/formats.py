@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import IO, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvclient.cli.common import preview
 from kvclient.cli.render import json_line, text_field
@@ -70,13 +70,6 @@ def format_of(path: str, *, first_line: bytes = b"") -> str:
     return "jsonl"
 
 
-def read_all(source: IO[bytes], file_format: str, prefix: bytes) -> dict[bytes, bytes]:
-    """Return the keys and values of a file of any format, or raise `FormatError`."""
-    return (
-        dict(parse_lines(source, prefix)) if file_format == "jsonl" else read_tree(source.read(), file_format, prefix)
-    )
-
-
 # JSON Lines
 
 
@@ -119,16 +112,20 @@ def _decode_field(document: Any, name: str) -> bytes:
 # Reading a tree
 
 
-def read_tree(data: bytes, file_format: str, prefix: bytes) -> dict[bytes, bytes]:
-    """Return the keys of a file, each with `prefix` added, and their values. Raise `FormatError` if it is malformed."""
+def read_tree(data: bytes, file_format: str, prefix: bytes, *, document: int | None = None) -> dict[bytes, bytes]:
+    """Return the keys of a file, each with `prefix` added, and their values. Raise `FormatError` if it is malformed.
+
+    Args:
+        document: Which of several YAML documents to read, from 1. Empty ones do not count.
+    """
     try:
         text = data.decode().removeprefix("\N{BYTE ORDER MARK}")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise FormatError(f"line {line}: the text is not UTF-8") from None
-    parse = {"yaml": _parse_yaml, "json": _parse_json, "toml": _parse_toml, "env": _parse_env}[file_format]
+    parsers = {"json": _parse_json, "toml": _parse_toml, "env": _parse_env}
     try:
-        root = parse(text)
+        root = _parse_yaml(text, document) if file_format == "yaml" else parsers[file_format](text)
         if not isinstance(root, _Table):
             raise FormatError("the top level must be a mapping of names to values")
         return _flatten(root, prefix)
@@ -256,14 +253,14 @@ def _parse_env(text: str) -> _Node:
     return _Table(entries)
 
 
-def _parse_yaml(text: str) -> _Node:
+def _parse_yaml(text: str, document: int | None) -> _Node:
     import yaml
 
     if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):  # the parser's own error has no line
         line = text.count("\n", 0, unprintable.start()) + 1
         raise FormatError(f"line {line}: YAML does not allow the character {unprintable[0]!r}")
     try:
-        return _YamlComposer(yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))).document()
+        return _YamlComposer(yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))).document(document)
     except yaml.MarkedYAMLError as error:
         parts = ((error.context_mark, error.context), (error.problem_mark, error.problem))
         described = [f"line {mark.line + 1}, column {mark.column + 1}: {what}" for mark, what in parts if mark]
@@ -279,17 +276,21 @@ class _YamlComposer:
         self._size_bytes = 0  # of the nodes so far, with aliases expanded
         self._alias_bytes = 0
 
-    def document(self) -> _Node:
-        """Return the only document that is not empty."""
+    def document(self, number: int | None) -> _Node:
+        """Return the document with this number, or the only one."""
         import yaml
 
-        root = None
+        roots: list[_Node] = []
         for event in self._events:
             if isinstance(event, yaml.NodeEvent) and (node := self._node(event, depth=0)) != "":
-                if root is not None:
-                    raise self._error(event, "a second document begins; import each from a file of its own")
-                root = node
-        return _Table([]) if root is None else root
+                if roots and number is None:
+                    raise self._error(event, "a second document begins; choose one, as with --document 1")
+                roots.append(node)
+        if number is None:
+            return roots[0] if roots else _Table([])
+        if number > len(roots):
+            raise FormatError(f"there is no document {number}; the file has {len(roots)}")
+        return roots[number - 1]
 
     def _node(self, event: Any, *, depth: int) -> _Node:
         import yaml

@@ -168,6 +168,13 @@ def test_file_is_previewed_pruned_on_request_exported_and_undone(cli, client, pr
     assert contents(client) == before
 
 
+def test_profile_is_laid_over_the_first_document(cli, client):
+    Path("application.yml").write_text("---\nport: 0\nname: vets\n---\nport: 1\n---\nport: 8083\n")
+    for number in "13":
+        cli.ok("import", "application.yml", "--document", number)
+    assert contents(client) == {"name": "vets", "port": "8083"}
+
+
 def test_change_during_the_question_is_not_overwritten(cli, client, monkeypatch):
     client.put("app/stale", "1")
     monkeypatch.setattr(plans, "_confirm", lambda _question: client.put("app/theirs", "1"))
@@ -187,6 +194,7 @@ def test_slips_change_no_key_and_no_file(cli, client):
         "import app.yaml --prune --yes",
         "import '' --prefix app/ --prune --yes",
         "import . --prefix app/",
+        "import app.yaml --document 2",
         "import late.jsonl",
         *(f"import --format {name} --prefix app/ --prune --yes" for name in formats.READABLE),
         "export typo/ app.yaml",

@@ -62,7 +62,7 @@ def test_any_text_keys_survive_an_export(keys):
 @given(st.dictionaries(st.binary(min_size=1), st.binary(), max_size=3))
 def test_any_bytes_survive_json_lines(values):
     lines = b"".join(formats.encode_line(*pair) for pair in values.items())
-    assert formats.read_all(io.BytesIO(lines), "jsonl", b"") == values
+    assert dict(formats.parse_lines(io.BytesIO(lines), b"")) == values
 
 
 @pytest.mark.slow

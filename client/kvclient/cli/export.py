@@ -4,8 +4,9 @@ import os
 import shutil
 import sys
 import tempfile
+import threading
 from collections.abc import Generator, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -69,8 +70,9 @@ def export(settings: Settings, prefix: bytes, file: str, *, file_format: str | N
         raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
     if file_format != "jsonl":
         prefix = to_folder(prefix)
+    can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
-        interrupt_on_termination(),
+        interrupt_on_termination() if can_handle_signals else nullcontext(),  # to remove an unfinished file
         _open_output(file) as output,
         closing(_read_permanent_keys(settings.connect(), prefix, rev)) as pairs,
     ):

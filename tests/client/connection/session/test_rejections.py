@@ -45,6 +45,7 @@ def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
     ("code", "text", "kind"),
     [
         (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", errors.UnknownOutcome),
+        (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision", errors.FutureRevision),
         (Code.INVALID_ARGUMENT, "etcdserver: key is not provided", errors.InvalidArgument),
         (
             Code.RESOURCE_EXHAUSTED,

@@ -360,4 +360,9 @@ MUTANTS: Final = (
         Edit(LinkState.opened, "if not missing:", "if direction is Direction.OUTBOUND and missing <= {_HEARTBEATS}:"),
         test="tests/sim/test_scenarios.py::test_follower_serves_after_only_the_leaders_consensus_stream_is_reset",
     ),
+    Mutant(
+        "counts a cancelled write for ever if it is lost",
+        Edit(WritePipeline._requeue, "self.abandoned.settle(write.entry)", "pass"),
+        test="tests/replica/requests/test_node_session.py::test_cancelled_write_settles_once_it_is_applied_or_lost[lost]",
+    ),
 )

@@ -3,6 +3,7 @@
 - `router.py` sends each request to the leader, or on the leader to Paxos. Start here.
 - `writes.py` tracks a write until it is applied, and proposes batches.
 - `write_queue.py` forms those batches.
+- `abandoned.py` follows the writes that were cancelled after they had been sent.
 - `applier.py` applies decided slots, which yields the writes' results.
 - `linearizable_reads.py` holds a read until the state is recent enough.
 - `leases.py` renews and expires leases.

@@ -24,10 +24,11 @@ class Write:
 
     Attributes:
         attempts: How often it was proposed or forwarded. Each attempt may be applied at any later time.
+        is_in_flight: Whether its latest attempt has been neither applied nor given up as lost.
         is_wanted: False once it has been answered, cancelled or submitted again. It is then sent no more.
     """
 
-    __slots__ = ("attempts", "entry", "is_wanted", "request_count", "size_bytes")
+    __slots__ = ("attempts", "entry", "is_in_flight", "is_wanted", "request_count", "size_bytes")
 
     def __init__(self, entry: Entry) -> None:
         # Deeply nested unknown fields could exceed protobuf's depth limit once the entry is wrapped in a slot's value.
@@ -36,6 +37,7 @@ class Write:
         self.request_count = count_requests(entry)
         self.size_bytes = entry.ByteSize()
         self.attempts = 0
+        self.is_in_flight = False
         self.is_wanted = True
 
 
@@ -119,6 +121,7 @@ class WriteQueue:
                 taken.request_count = requests
                 if isinstance(item, Write):
                     item.attempts += 1
+                    item.is_in_flight = True
                     taken.local.append(item)
                     add_entry().CopyFrom(item.entry)
                 else:

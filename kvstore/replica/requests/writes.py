@@ -24,6 +24,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leader_requests import LeaderRequests
+from kvstore.replica.requests.abandoned import AbandonedWrites
 from kvstore.replica.requests.stopwatch import Stopwatch
 from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
 from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied
@@ -55,6 +56,7 @@ class WritePipeline:
         self.forwards: LeaderRequests[list[Write]] = LeaderRequests(config, requeue=self._requeue)
         self.responses: list[ClientResponse] = []
         self.pending_count = 0
+        self.abandoned = AbandonedWrites()
         self._pending: dict[int, dict[int, Write]] = {}  # by attached session, and by first sequence number
         self._opening: dict[int, Write] = {}  # the requests to open a session, by request id
         self._next_open_request_id = 1
@@ -178,6 +180,8 @@ class WritePipeline:
     def _forget(self, write: Write) -> None:
         write.is_wanted = False
         self.pending_count -= write.request_count
+        if write.is_in_flight:
+            self.abandoned.add(write.entry)
 
     def _after_cancelling(self) -> None:
         """Use the room that became free, and keep the queue bounded while clients time out without a leader."""
@@ -198,22 +202,31 @@ class WritePipeline:
 
     def forget_applied_forwards(self) -> None:
         """Release the oldest forwards whose writes all have results, without waiting for their timeout."""
-        self.forwards.forget_oldest_while(lambda sent: not any(map(_awaits_result, sent)))
+        self.forwards.forget_oldest_while(lambda sent: not any(map(self._is_unsettled, sent)))
+
+    def _is_unsettled(self, write: Write) -> bool:
+        return _awaits_result(write) or (write.entry.session, write.entry.sequence) in self.abandoned
 
     def resend(self, proposals: Iterable[ProposedBatch]) -> None:
         """Requeue the pending local entries of `proposals` and of all forwards in flight."""
         sent = [proposal.local for proposal in proposals] + self.forwards.pop_all()
-        self._requeue(chain.from_iterable(sent))
+        self._requeue(list(chain.from_iterable(sent)))
         for local in sent:
             local.clear()  # so that a later call does not requeue them twice
 
-    def _requeue(self, sent: Iterable[Write]) -> None:
+    def _requeue(self, sent: list[Write]) -> None:
+        for write in sent:
+            write.is_in_flight = False
+            self.abandoned.settle(write.entry)
         self.queue.put_back(list(filter(_awaits_result, sent)))
 
     # Results
 
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
         """Add to `responses` the results of an applied batch that local clients are waiting for."""
+        if self.abandoned:
+            for entry in batch.entries:
+                self.abandoned.settle(entry)
         if not self.pending_count and not self._opening:
             return
         by_session: dict[int, list[tuple[int, Result]]] = {}
@@ -235,10 +248,11 @@ class WritePipeline:
                 by_session.setdefault(session, []).append((sequence, self._complete(pending.pop(sequence), result)))
         self.responses += [SessionResults(session, completed) for session, completed in by_session.items()]
         self._number_waiting_writes()
-        if not self.pending_count and not self._opening:
+        if not self.pending_count and not self._opening and not self.abandoned:
             self.forwards.unanswered.clear()
 
     def _complete(self, write: Write, result: Result) -> Result:
+        write.is_in_flight = False
         self._forget(write)
         if write.attempts > 1 and isinstance(result, Rejection) and result.session_expired:
             return replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time

@@ -216,6 +216,7 @@ class SimulatedNode(ClientRequests):
     def pending_requests(self) -> int:
         """The number of requests that the replica has accepted and not completed."""
         writes = len(self._writes) + len(self._session_writes) + len(self._session_opens)
+        writes += len(self.replica.writes.abandoned)
         return writes + len(self._reads) + len(self._renewals) + len(self._member_changes)
 
     # The node's loop

@@ -208,6 +208,27 @@ def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
     assert len(forwards_of(cluster, "k")) == 1
 
 
+@pytest.mark.parametrize("fate", ["unsent", "applied", "lost"])
+def test_cancelled_write_settles_once_it_is_applied_or_lost(cluster: Cluster, fate: str) -> None:
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
+    writes, settled = follower.replica.writes, []
+    write = writes.add(put("k"))
+    if fate != "unsent":
+        lose_forwards(cluster, follower)
+    writes.cancel(write)
+    writes.abandoned.when_settled(lambda: settled.append(True))
+    assert bool(settled) == (fate == "unsent")
+
+    if fate == "applied":
+        leader.replica.receive(follower.node_id, forwards_of(cluster, "k")[0].message, cluster.now)
+    writes.add(put("later"))
+    cluster.run_until_idle()
+    assert bool(settled) == (fate != "lost")
+
+    cluster.run(5.0)
+    assert (settled, leader.value("k")) == ([True], "" if fate == "applied" else None)
+
+
 def test_cancelled_writes_free_the_window() -> None:
     cluster = Cluster(responses_per_session_max=2)
     _, follower, _ = cluster.elect_and_put_via_each_member()

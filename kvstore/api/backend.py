@@ -123,6 +123,9 @@ class Backend(StateBackend, Protocol):
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         """Write several entries like `write`, but return rejections among the results instead of raising them."""
 
+    def after_abandoned_writes(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the writes that were cancelled or detached so far have been applied or lost."""
+
     async def wait_for_read_index(self) -> None:
         """Wait until `store` reflects all writes completed before this call, so that a read of it is linearizable."""
 

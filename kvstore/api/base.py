@@ -4,32 +4,26 @@ The *election grace period* is how long a node without a leader assumes that an 
 """
 
 import asyncio
+import math
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import ResponseHeader, TxnRequest
+from kvproto.etcd.rpc_pb2 import ResponseHeader
 
 from kvstore.api.backend import Backend, Listeners
 from kvstore.api.errors import (
-    ApiError,
-    CannotApply,
     ClusterIdMismatch,
     NoLeader,
     NotProposed,
     TimedOut,
-    write_rejection_to_error,
 )
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
-from kvstore.callers import Account, Ticket, write_units
 from kvstore.state.auth import INTERNAL_CREDENTIAL, AccessDenied
-from kvstore.state.limits import RESPONSE_BYTES_MAX, SMALL_COMMAND_BYTES
-from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.store import Phase
 
@@ -59,56 +53,55 @@ class Deadlines:
         self._timeout_s = timeout_s
         self._is_busy = is_busy
         self._busy_until = 0.0
-        self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}  # (usual deadline, deadline while busy)
+        self._running: dict[_Deadline, float] = {}  # with the time of their start
         self._is_scheduled = False
 
     async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
-        """Await `awaitable` until the server's timeout, or until just before the client's.
+        """Await `awaitable` within `limit`."""
+        with self.limit(context):
+            return await awaitable
 
-        Raises:
-            TimedOut: If the deadline passes, unless `awaitable` converts its cancellation to another error.
+    def limit(self, context: Context) -> AbstractContextManager[None]:
+        """Interrupt a `with` block at the server's timeout, or just before the client's.
+
+        That raises `TimedOut`, unless the block converts its cancellation to another error.
         """
         loop = asyncio.get_running_loop()
-        task = asyncio.current_task(loop)
-        assert task is not None, "must be called from a task"
-        assert task not in self._deadlines, "deadlines cannot be nested"
-        cancelling = task.cancelling()
-        now, started_at = loop.time(), time.perf_counter()
-        client_deadline = now + context.timeout_s * _CLIENT_TIMEOUT_FRACTION
-        self._deadlines[task] = min(now + self._timeout_s, client_deadline), client_deadline
         if not self._is_scheduled:
             self._is_scheduled = True
             loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
-        try:
-            return await awaitable
-        except BaseException as error:
-            # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
-            timed_out = task not in self._deadlines and task.uncancel() <= cancelling
-            if timed_out and isinstance(error, asyncio.CancelledError):
-                raise TimedOut from None
-            raise
-        finally:
-            self._deadlines.pop(task, None)
-            context.consensus_s += time.perf_counter() - started_at
+        task = asyncio.current_task(loop)
+        assert task is not None, "must be called from a task"
+        self._running[deadline := _Deadline(self._running, task, context)] = loop.time()
+        return deadline
 
     def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Cancel expired tasks. `wait` recognizes a timeout by the task's absence from `_deadlines`."""
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
-        is_extended = now < self._busy_until
-        expired = [
-            task
-            for task, (usual, while_busy) in self._deadlines.items()
-            if usual <= now and (not is_extended or while_busy <= now)
-        ]
-        for task in expired:
-            del self._deadlines[task]
-            task.cancel()
-        if self._deadlines:
+        timeout_s = math.inf if now < self._busy_until else self._timeout_s
+        for deadline, since in list(self._running.items()):
+            if now - since >= timeout_s or now - since >= deadline.context.timeout_s * _CLIENT_TIMEOUT_FRACTION:
+                del self._running[deadline]
+                deadline.task.cancel()
+        self._is_scheduled = bool(self._running)
+        if self._running:
             loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
-        else:
-            self._is_scheduled = False
+
+
+class _Deadline:
+    def __init__(self, running: "dict[_Deadline, float]", task: asyncio.Task[object], context: Context) -> None:
+        self._running, self.task, self.context = running, task, context
+
+    def __enter__(self) -> None:
+        self._cancelling, self._started_at = self.task.cancelling(), time.perf_counter()
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        self.context.consensus_s += time.perf_counter() - self._started_at
+        # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
+        timed_out = self._running.pop(self, None) is None and self.task.uncancel() <= self._cancelling
+        if timed_out and kind is asyncio.CancelledError:
+            raise TimedOut from None
 
 
 class NoLeaderMonitor:
@@ -186,9 +179,9 @@ class Service:
 
     def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._backend = backend
-        self._with_deadline = Deadlines(request_timeout_s, lambda: backend.store_maintainer.phase is Phase.IN_SLOT).wait
+        self._deadlines = Deadlines(request_timeout_s, lambda: backend.store_maintainer.phase is Phase.IN_SLOT)
+        self._with_deadline = self._deadlines.wait
         self.pacer = ReadPacer()
-        self._abandoned: set[asyncio.Task[None]] = set()  # see `leave_window_when_applied`
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
@@ -230,106 +223,6 @@ class Service:
             # The slow-request log reports this time as spent waiting for consensus.
             context.consensus_s += time.perf_counter() - started_at
             stop_watching()
-
-    async def _write(
-        self, entry: Entry, response_class: type[ResponseT], context: Context, *, read_units: int = 0
-    ) -> ResponseT:
-        (response,) = await self._with_deadline(self._write_all([entry], 1, context, read_units), context)
-        if isinstance(response, Rejection):
-            raise write_rejection_to_error(response)
-        assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
-        return self._fill_header(response)
-
-    async def _write_all(
-        self, entries: Sequence[Entry], requests: int, context: Context, read_units: int = 0
-    ) -> Sequence[Result]:
-        """Pass the validated entries of `requests` unary calls through the write window, and replicate them."""
-        if context.credential:
-            for entry in entries:
-                entry.credential = context.credential
-        account = context.account
-        try:
-            ticket = await self.enter_window(entries, account, write_units(requests, context.request_bytes), read_units)
-        except asyncio.CancelledError:
-            raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
-        try:
-            results = await self._backend.write_all(entries)
-        except asyncio.CancelledError:  # the backend raises another error if the write is certain not to be proposed
-            self.leave_window_when_applied([ticket], context)
-            raise
-        except BaseException:
-            account.scheduler.writes.leave(ticket, is_applied=False)
-            raise
-        account.scheduler.writes.leave(ticket, is_applied=True)
-        return results
-
-    async def enter_window(
-        self, entries: Sequence[Entry], account: Account, request_units: int, read_units: int
-    ) -> Ticket:
-        """Wait for a place in the write window and for the memory of the responses, and reserve both.
-
-        Once a write is in the log, its response will be built whether or not there is room for it.
-
-        Args:
-            request_units: What the requests count towards the window.
-            read_units: What their scans and reads count, if that was measured and is not little.
-
-        Raises:
-            CannotApply: If this node could not answer the writes.
-        """
-        if self._backend.cannot_apply:
-            raise CannotApply(self._backend.cannot_apply)
-        window, units = account.scheduler.writes, request_units + read_units
-        ticket = window.try_enter(account, units)
-        if ticket is not None and not read_units and not account.scheduler.is_under_pressure:
-            return ticket
-        while True:
-            ticket = ticket or window.try_enter(account, units) or await window.wait(account, units)
-            # The values may have grown while the writes were waiting.
-            response_bytes = max(read_units * BYTES_PER_WORK_UNIT, self._cheap_read_bytes(entries))
-            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # serving them frees as much as it takes
-                return ticket
-            can_respond = (
-                account.can_build_large_response if response_bytes > SMALL_COMMAND_BYTES else account.can_build_response
-            )
-            if can_respond():
-                ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
-                return ticket
-            window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
-            ticket = None
-            await account.wait_until(can_respond)
-
-    def _cheap_read_bytes(self, entries: Sequence[Entry]) -> int:
-        """Return the size of the values that `entries` read, as far as that is known without a dry run."""
-        commands = [getattr(entry, entry.WhichOneof("command") or "") for entry in entries]
-        return sum(filter(None, map(self._backend.store.cheap_read_bytes, commands)))
-
-    def leave_window_when_applied(self, tickets: list[Ticket], context: Context) -> None:
-        """Keep counting writes that nobody waits for, or cancelling them would let a caller fill the log.
-
-        Their results are not reported any more, so an empty transaction follows them. A node's writes enter the log in
-        order, and abandoned ones are not resent: once it is applied here, each has been applied or never will be.
-        """
-
-        async def wait() -> None:
-            with suppress(ApiError):
-                await self._backend.write_all([Entry(txn=TxnRequest(), credential=INTERNAL_CREDENTIAL)])
-
-        def cancel(_stopping: object) -> None:
-            task.cancel()
-
-        def leave(_task: object) -> None:
-            self._abandoned.remove(task)
-            if context.stopping is not None:
-                context.stopping.remove_done_callback(cancel)
-            for ticket in tickets:
-                context.account.scheduler.writes.leave(ticket, is_applied=False)
-
-        if tickets and not context.account.is_exempt:
-            self._abandoned.add(task := asyncio.create_task(wait()))
-            task.add_done_callback(leave)
-            if context.stopping is not None:
-                context.stopping.add_done_callback(cancel)
 
     async def authorize(self, request: Message, context: Context) -> None:
         """Check the caller's permissions for the keys and leases of a request (Permission first).
@@ -393,7 +286,8 @@ class Service:
         Raises:
             ApiError: At the call's deadline, or if the caller no longer satisfies the method's policy.
         """
-        await self._with_deadline(self._backend.wait_for_read_index(), context)
+        with self._deadlines.limit(context):
+            await self._backend.wait_for_read_index()
         self._check_policy(context)
 
     def _check_policy(self, context: Context) -> None:

@@ -125,6 +125,10 @@ class ClientRequests:
             for write in writes:
                 del futures[write]
 
+    def after_abandoned_writes(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the writes that were cancelled or detached so far have been applied or lost."""
+        self.replica.writes.abandoned.when_settled(callback)
+
     async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:
         """Replicate a new session and return its id. The arguments are those of the command `OpenRetrySession`."""
         if self.cannot_apply:

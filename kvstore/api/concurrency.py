@@ -55,15 +55,19 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
-from kvstore.api.lease import LeaseService, grant_entry
+from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
+from kvstore.api.pipeline import random_lease_id
+from kvstore.api.request import Request
 from kvstore.api.watch import WatchService
-from kvstore.callers import Holding, drop_tracebacks, write_units
+from kvstore.callers import UNMETERED, Account, Group, Holding, drop_tracebacks, write_units
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import Compacted
+from kvstore.state.limits import SMALL_COMMAND_BYTES
 
-CLEANUPS_MAX: Final = 1024
-"""A caller's new calls wait while this many of its failed ones have yet to delete their keys."""
+CLEANUP_BYTES_MAX: Final = 16 << 20
+"""A caller's new calls wait while the cleanups after its failed ones hold this much memory."""
+_CLEANUP_BYTES: Final = 16 << 10  # of a cleanup's task and write, and of the error that has ended its call
 _NAME_COPIES: Final = 12  # in the keys and ranges of the requests that a waiter makes, and in their responses
 _VALUE_COPIES: Final = 4
 _IMPLICIT_LEASE_TTL_S: Final = 60
@@ -125,7 +129,7 @@ class WaitQueues(Service):
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        self._cleanups_by_caller: Counter[object] = Counter()  # they may outlive the connection and its account
+        self._cleanup_bytes: Counter[Group] = Counter()  # by caller, because they may outlive the connection
         self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
@@ -151,12 +155,15 @@ class WaitQueues(Service):
         Raises:
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
-        grant = None if lease else grant_entry(LeaseGrantRequest(TTL=_IMPLICIT_LEASE_TTL_S)).lease_grant
+        grant = None if lease else LeaseGrantRequest(ID=random_lease_id(), TTL=_IMPLICIT_LEASE_TTL_S)
         await self.authorize(_queue_range(name), context)
         await self.authorize(_queue_put(name, lease if grant is None else grant.ID), context)
-        while self._cleanups_by_caller[context.account.caller] >= CLEANUPS_MAX:  # noqa: ASYNC110 - rare, and no event
+        account, held_bytes = context.account, _NAME_COPIES * len(name) + _VALUE_COPIES * len(value)
+        while self._cleanup_bytes[account.caller] >= CLEANUP_BYTES_MAX:  # noqa: ASYNC110 - rare, and no event
             await asyncio.sleep(_DEQUEUE_RETRY_S)
-        with closing(Holding(context.account, _NAME_COPIES * len(name) + _VALUE_COPIES * len(value))):
+        if held_bytes > SMALL_COMMAND_BYTES:
+            await account.wait_until(account.can_build_large_response)
+        with closing(Holding(account, held_bytes)):
             if grant is None:
                 return await self._wait(name, lease, value, context)
             return await self._wait_with_implicit_lease(name, grant, value, context)
@@ -173,12 +180,15 @@ class WaitQueues(Service):
             if ttls[lease] < 0:  # the lease no longer exists
                 raise KeyDeleted(key.key)
         except BaseException:
-            with suppress(ApiError):
-                await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(credential=INTERNAL_CREDENTIAL))
+            self._clean_up(self._revoke(lease), context.account)
             raise
         finally:
             renewer.cancel()
         return key, header
+
+    async def _revoke(self, lease: int) -> None:
+        with suppress(ApiError):
+            await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(credential=INTERNAL_CREDENTIAL))
 
     async def _keep_alive(self, lease: int) -> None:
         while True:
@@ -196,7 +206,7 @@ class WaitQueues(Service):
                     return entry.leader_key, header
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
         except BaseException:
-            dequeue = self._clean_up(self._dequeue(entry), context)
+            dequeue = self._clean_up(self._dequeue(entry, context.account), context.account, _NAME_COPIES * len(name))
             if not self._backend.cannot_apply:  # such a node passes the deletion on, but does not see its result
                 with suppress(ApiError):
                     await self._with_deadline(asyncio.shield(dequeue), Context())
@@ -205,9 +215,10 @@ class WaitQueues(Service):
     async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         """Put the waiter's key, and arrange for its deletion if the call ends before the put has been answered."""
         # The put waits for the write window in this task, so that only those in the window can outlive their calls.
-        account, request_bytes = context.account, 2 * len(name) + len(value)  # the key is written and read back
-        ticket = await self.enter_window((), account, write_units(1, request_bytes), 0)
-        enqueue = account.spawn(self._enqueue(name, lease, value, context.credential))
+        put, account = _queue_put(name, lease, value), context.account
+        request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
+        ticket = await self._kv.enter_window(account, [Request(request, context.audit_denial)])
+        enqueue = account.spawn(self._enqueue(name, request, context.credential))
 
         def leave_window(task: asyncio.Task[_QueueEntry]) -> None:
             account.scheduler.writes.leave(ticket, is_applied=not task.cancelled() and task.exception() is None)
@@ -216,17 +227,16 @@ class WaitQueues(Service):
         try:
             return await asyncio.shield(enqueue)  # the cleanup needs the response
         except asyncio.CancelledError:
-            self._clean_up(self._undo_enqueue(enqueue), context)
+            self._clean_up(self._undo_enqueue(enqueue, account), account, _NAME_COPIES * len(name))
             raise
 
-    async def _enqueue(self, name: bytes, lease: int, value: bytes, credential: int) -> _QueueEntry:
-        put = _queue_put(name, lease, value)
-        key = put.key
-        request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=key, keys_only=True))])
+    async def _enqueue(self, name: bytes, request: TxnRequest, credential: int) -> _QueueEntry:
         response = await self._kv_without_timeout.txn(request, Context(credential=credential))
         (kv,) = response.responses[1].response_range.kvs
         return _QueueEntry(
-            LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version
+            LeaderKey(name=name, key=kv.key, rev=kv.create_revision, lease=request.success[0].request_put.lease),
+            kv.mod_revision,
+            kv.version,
         )
 
     async def _find_predecessor(self, entry: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
@@ -268,21 +278,21 @@ class WaitQueues(Service):
                 if not interrupt.expired() and not auth.may_put(credential, [key]):
                     interrupt.reschedule(0)
 
-    def _clean_up(self, cleanup: Coroutine[None, None, None], context: Context) -> asyncio.Task[None]:
-        """Run `cleanup` in a task that can outlive the client's call. The task counts towards `CLEANUPS_MAX`."""
-        task = asyncio.create_task(cleanup)
-        self._cleanups.add(task)
-        caller = Counter([context.account.caller])
-        self._cleanups_by_caller += caller
+    def _clean_up(self, cleanup: Coroutine[None, None, None], account: Account, size: int = 0) -> asyncio.Task[None]:
+        """Run `cleanup`, which holds `size` bytes of names, in a task that can outlive the client's call."""
+        self._cleanups.add(task := asyncio.create_task(cleanup))
+        memory, counted = Holding(account, _CLEANUP_BYTES + size), Counter({account.caller: _CLEANUP_BYTES + size})
+        self._cleanup_bytes.update(counted)
 
         def forget(_task: object) -> None:
             self._cleanups.discard(task)
-            self._cleanups_by_caller -= caller
+            self._cleanup_bytes -= counted
+            memory.close()
 
         task.add_done_callback(forget)
         return task
 
-    async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry]) -> None:
+    async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry], account: Account) -> None:
         """Delete the key of an abandoned call if that call created it, or took it over from another abandoned call.
 
         In any other case the key stays: a retry with the same lease may have written it before this call's put was
@@ -294,36 +304,44 @@ class WaitQueues(Service):
             drop_tracebacks(error)
             return
         if self._is_sole_user(entry):
-            await self._dequeue(entry)
+            await self._dequeue(entry, account)
 
     def _is_sole_user(self, entry: _QueueEntry) -> bool:
         """Return whether all earlier calls that wrote the entry's key are known to have failed."""
         previous = (entry.leader_key.key, entry.leader_key.rev, entry.version - 1)
         return entry.version == 1 or previous in self._pending_deletes
 
-    async def _dequeue(self, entry: _QueueEntry) -> None:
+    async def _dequeue(self, entry: _QueueEntry, account: Account) -> None:
         """Delete the entry's key, unless a later call has overwritten it or an earlier one may hold the lock."""
-        key, create_revision = entry.leader_key.key, entry.leader_key.rev
-        unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
-        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
-        pending_delete = (key, create_revision, entry.version)
-        if self._is_sole_user(entry):
+        pending_delete = (entry.leader_key.key, entry.leader_key.rev, entry.version)
+        if is_sole_user := self._is_sole_user(entry):
             self._pending_deletes.add(pending_delete)
-        else:
-            queue = _queue_range(entry.leader_key.name)
-            is_oldest = Compare(target=Compare.CREATE, result=Compare.GREATER, create_revision=create_revision - 1)
-            is_oldest.key, is_oldest.range_end = queue.key, queue.range_end
-            delete = RequestOp(request_txn=TxnRequest(compare=[is_oldest], failure=[delete]))
+        # Many calls can fail at once, and the log copies each deletion several times. Only a node that cannot apply
+        # passes them on without the write window, which they would never leave.
+        account = UNMETERED if self._backend.cannot_apply else account
+        window, units = account.scheduler.writes, write_units(1, 4 * len(entry.leader_key.key))
+        ticket = window.try_enter(account, units) or await window.wait(account, units)
         try:
             with suppress(ApiError):  # if the node cannot write at all, the key stays until its lease expires
                 while True:
                     with suppress(TooManyRequests, LeadershipLost):
-                        request = TxnRequest(compare=[unchanged], success=[delete])
-                        await self._backend.write(Entry(txn=request, credential=INTERNAL_CREDENTIAL))
+                        await self._backend.write(_deletion(entry, unless_oldest=not is_sole_user))
                         return
                     await asyncio.sleep(_DEQUEUE_RETRY_S)
         finally:
+            window.leave(ticket, is_applied=False)
             self._pending_deletes.discard(pending_delete)
+
+
+def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
+    key, queue = entry.leader_key.key, _queue_range(entry.leader_key.name)
+    delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
+    if unless_oldest:
+        is_oldest = Compare(target=Compare.CREATE, result=Compare.GREATER, create_revision=entry.leader_key.rev - 1)
+        is_oldest.key, is_oldest.range_end = queue.key, queue.range_end
+        delete = RequestOp(request_txn=TxnRequest(compare=[is_oldest], failure=[delete]))
+    unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
+    return Entry(txn=TxnRequest(compare=[unchanged], success=[delete]), credential=INTERNAL_CREDENTIAL)
 
 
 def _range(request: RangeRequest) -> RequestOp:

@@ -6,7 +6,6 @@ their own to the log (`kvstore.replica.requests.leases`).
 
 import asyncio
 import math
-import secrets
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import nullcontext, suppress
@@ -14,22 +13,17 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
-from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
-    LeaseGrantRequest,
-    LeaseGrantResponse,
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
     LeaseLeasesRequest,
     LeaseLeasesResponse,
-    LeaseRevokeRequest,
-    LeaseRevokeResponse,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
 
-from kvstore.api.base import Service
 from kvstore.api.method import Context
+from kvstore.api.pipeline import Pipeline
 from kvstore.callers import Account
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.leases import PAGE_LEASES
@@ -41,24 +35,10 @@ _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
 
 
-def grant_entry(request: LeaseGrantRequest) -> Entry:
-    """Build the log entry for a grant, with a random id if the request has none."""
-    while not request.ID:
-        request.ID = secrets.randbits(63)
-    return Entry(lease_grant=request)
-
-
-class LeaseService(Service):
+class LeaseService(Pipeline):
     """Handlers of `etcdserverpb.Lease`."""
 
-    async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
-        """Grant a lease, with a random id if the request has none."""
-        return await self._write(grant_entry(request), LeaseGrantResponse, context)
-
-    async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
-        """Revoke a lease and delete its keys."""
-        await self.authorize(request, context)
-        return await self._write(Entry(lease_revoke=request), LeaseRevokeResponse, context)
+    grant = revoke = Pipeline.write_one
 
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], context: Context

@@ -7,8 +7,8 @@ from contextlib import aclosing, closing
 from dataclasses import replace
 from functools import cached_property
 from hashlib import sha256
+from typing import cast
 
-from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -33,10 +33,10 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.status import Code
 
-from kvstore.api.base import Service
 from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, BadLeaderTransferee, NoLeader, SnapshotFailed, TimedOut
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
+from kvstore.api.pipeline import Pipeline
 from kvstore.callers import Holding
 from kvstore.paxos.types import node_id_of
 from kvstore.state.store import Phase
@@ -67,7 +67,7 @@ class BackupTrailer:
         return padding, self._digest.digest()
 
 
-class MaintenanceService(Service):
+class MaintenanceService(Pipeline):
     """Handlers of `etcdserverpb.Maintenance`."""
 
     @cached_property
@@ -122,7 +122,7 @@ class MaintenanceService(Service):
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""
         if request.action != AlarmRequest.GET:
-            return await self._write(Entry(alarm=request), AlarmResponse, context)
+            return cast("AlarmResponse", await self.write_one(request, context))
         # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
         await self.wait_for_read_index(context)
         response = AlarmResponse(header=self._header())

@@ -2,21 +2,18 @@
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
+from kvstore.api.request import Request
 from kvstore.callers import UNMETERED, Account
-from kvstore.state.auth import ANONYMOUS
-
-# Limits on the requests that the frontend passes to a `BatchHandler` at once.
-BATCH_REQUESTS_MAX: Final = 256
-BATCH_BYTES_MAX: Final = 1 << 20
+from kvstore.state.auth import ACCESS_DENIED_MESSAGES, ANONYMOUS
 
 
 class Policy(Enum):
@@ -49,6 +46,7 @@ class Context:
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
         can_build_response: Returns whether the buffers of unsent responses have room for another large one.
+        wait_for_buffer: Waits until a stream's own buffer has such room, if it has a buffer.
         caller: The client's address and certificate.
         account: Is charged for the call. Start the call's tasks with its `spawn`.
         credential: A number that identifies the user and whether they authenticated by password or by certificate.
@@ -58,8 +56,6 @@ class Context:
             referred to itself would keep the connection's buffers alive.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
         parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
-        request_bytes: The size of a unary request, or of all requests of a batch.
-        callers: The client of each request of a batch, if they are not all `caller`.
     """
 
     timeout_s: float = math.inf
@@ -71,15 +67,21 @@ class Context:
     credential: int = ANONYMOUS
     user: str = ""
     policy: Policy = Policy.PUBLIC
-    audit: Callable[["Context", str], None] = lambda _context, _message: None
+    audit: Callable[["Context", str, Message | None], None] = lambda _context, _message, _request: None
     consensus_s: float = 0.0
     parsed_bytes: Callable[[], int] = lambda: 0
-    request_bytes: int = 0
-    callers: Sequence[Caller] = ()
+    wait_for_buffer: Callable[[], Awaitable[None]] | None = None
 
-    def audit_denial(self, message: str) -> None:
-        """Record a denial that does not become the call's error, because the stream goes on or the client has left."""
-        self.audit(self, message)
+    def for_request(self) -> "Context":
+        """Return a context for requests within this stream, without the stream's timeout, metadata and policy."""
+        return Context(
+            caller=self.caller, account=self.account, credential=self.credential, user=self.user, audit=self.audit
+        )
+
+    def audit_denial(self, message: str, request: Message | None = None) -> None:
+        """Record an error that the handler does not raise, if it is a denial. The default request is the call's."""
+        if message in ACCESS_DENIED_MESSAGES:
+            self.audit(self, message, request)
 
     @property
     def cluster_id(self) -> int:
@@ -122,43 +124,18 @@ A response is a message, its encoding, or a list of the parts of its encoding. A
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
 
-
-BatchResponses = Iterator[bytes | ApiError]
-"""Each request's encoded response or error, in order. The iterator is lazy: consume it before the next `await`.
-
-It may end early if the requests are reads, and the slice is over or the buffers are full. The rest must then be passed
-to the handler again.
-"""
-
-
-@dataclass(frozen=True, slots=True)
-class BatchHandler:
-    """Serves one or more calls of a method, all with equal contexts. The frontend has checked the request sizes.
-
-    Attributes:
-        accepts: Selects the eligible requests among the permitted ones. All others go to the ordinary handler.
-        handle: Executes eligible requests. A raised `ApiError` applies to all of them.
-        takes_forbidden: Whether both may also be given the forbidden requests of a user who is logged in, which saves a
-            check per request. `accepts` must then look at no stored data, and `handle` must catch up with the leader
-            and authorize each request before it does anything else for it.
-    """
-
-    accepts: Callable[[Any], bool]
-    handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
-    takes_forbidden: bool = False
+GroupHandler = Callable[[Sequence[Request], Context], Coroutine[Any, Any, None]]
+"""Answers requests that have equal contexts. A raised `ApiError` applies to those that are unanswered."""
 
 
 class Authenticator(Protocol):
     """Finds out who is calling before the request is inflated or parsed, and moves the account to that caller."""
 
-    def identify(self, context: Context) -> None:
-        """Move the account if the local state already knows the caller."""
+    def identify(self, context: Context) -> bool:
+        """Move the account if the local state already knows the caller, and return whether it does."""
 
     async def authenticate(self, method: "Method", context: Context) -> None:
         """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
-
-    def permission_check(self, handler: BatchHandler, context: Context) -> Callable[[Any], bool | None] | None:
-        """Return a test of whether the local state permits a request, or None if `handler` may be given any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,8 +149,12 @@ class Method:
     policy: Policy
     handler: Handler | None = None
     stream_handler: StreamHandler | None = None
-    batch_handler: BatchHandler | None = None
-    """Serves several unary calls at once. Requests that it does not accept go to `handler`."""
+    group_handler: GroupHandler | None = None
+    """Serves any number of unary calls at once, each as `handler` would."""
+    is_multiplexed: bool = False
+    """Each message of the stream carries many requests. Its handler drops one message before it waits for the next."""
+    ends_without_leader: bool = False
+    """With etcd's require-leader option, the stream fails when the leader is lost, even before its first message."""
     authenticator: Authenticator | None = None
 
     @property

@@ -1,7 +1,7 @@
 """Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
 
 A request counts under its etcd method whether it arrives over gRPC, as JSON or inside kvclient's request stream.
-Requests that arrive together share one `Measurement`, so the overhead of measuring is paid once per batch.
+Requests that arrive together share one `Measurement`, so the overhead of measuring is paid once for all.
 """
 
 import logging
@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Final, Self
 
+from kvproto.command_pb2 import Increment, PutBatch
+from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -29,15 +31,14 @@ _CODE_LABELS: Final[dict[int, str]] = {
 _SERVER_STREAMS: Final = ("KV/RangeStream", "Maintenance/Snapshot", "Election/Observe", "Health/Watch")
 # These methods can wait indefinitely on a healthy node, so their latency is not recorded.
 _WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign")
-_PATH_BY_REQUEST_KIND: Final[dict[str | None, str]] = {
-    "range": "/etcdserverpb.KV/Range",
-    "put": "/etcdserverpb.KV/Put",
-    "put_batch": "/etcdserverpb.KV/Put",
-    "increment": "/etcdserverpb.KV/Put",
-    "delete_range": "/etcdserverpb.KV/DeleteRange",
-    "txn": "/etcdserverpb.KV/Txn",
-    "lease_revoke": "/etcdserverpb.Lease/LeaseRevoke",
+UNARY_PATHS: Final[dict[type, str]] = {
+    rpc.RangeRequest: "/etcdserverpb.KV/Range",
+    **dict.fromkeys((rpc.PutRequest, PutBatch, Increment), "/etcdserverpb.KV/Put"),
+    rpc.DeleteRangeRequest: "/etcdserverpb.KV/DeleteRange",
+    rpc.TxnRequest: "/etcdserverpb.KV/Txn",
+    rpc.LeaseRevokeRequest: "/etcdserverpb.Lease/LeaseRevoke",
 }
+"""The method under which each kind of request in a session stream is counted and audited."""
 
 
 class _MethodStats:
@@ -73,6 +74,12 @@ class Measurement:
         self.pending += count
         self._stats.started += count
 
+    def take_one(self, context: Context) -> "Measurement":
+        """Move one pending request to a measurement of its own."""
+        own = Measurement(self._stats, context, 0, self._timers, self._slow_s)
+        self.pending, own.pending, own._started_at = self.pending - 1, 1, self._started_at
+        return own
+
     def end(self, count: int = 1, code: int = Code.OK) -> None:
         """Record that `count` requests have ended with the gRPC status `code`."""
         stats = self._stats
@@ -82,7 +89,7 @@ class Measurement:
             duration_s = self._timers.clock() - self._started_at
             stats.latency.observe(duration_s, count)
             if duration_s > self._slow_s and count:
-                self._slow_s = inf  # so that the batch is logged only once
+                self._slow_s = inf  # so that they are logged only once
                 self._log_slow(duration_s, count + self.pending, code)
 
     def abort(self, error: BaseException) -> None:
@@ -170,13 +177,13 @@ class RequestMetrics(Collector):
         yield from (GaugeMetricFamily(name, description, read()) for name, description, read in self._gauges)
 
 
-class BatchMeasurements(dict[str | None, Measurement]):
-    """The measurements of one batch from kvclient, by kind of request. Each starts on first use, with a count of 0."""
+class SessionMeasurements(dict[type, Measurement]):
+    """The measurements of one message from kvclient, by type of request. Each starts on first use, at 0."""
 
     def __init__(self, metrics: RequestMetrics, context: Context) -> None:
         self._metrics = metrics
         self._context = context
 
-    def __missing__(self, kind: str | None) -> Measurement:
-        measurement = self[kind] = self._metrics.measure(_PATH_BY_REQUEST_KIND.get(kind, ""), self._context, 0)
+    def __missing__(self, kind: type) -> Measurement:
+        measurement = self[kind] = self._metrics.measure(UNARY_PATHS.get(kind, ""), self._context, 0)
         return measurement

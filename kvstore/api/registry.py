@@ -18,10 +18,10 @@ from kvstore.api.callers import list_callers
 from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
 from kvstore.api.history import HistoryService
-from kvstore.api.kv import KvService, is_plain_get
+from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
-from kvstore.api.method import BatchHandler, Method, Policy
+from kvstore.api.method import GroupHandler, Method, Policy
 from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
@@ -67,8 +67,6 @@ def all_methods(
     auth = AuthService(backend, tokens)
     sessions = SessionService(backend, metrics)
     kv = KvService(backend)
-    gets = BatchHandler(is_plain_get, kv.get_batch, takes_forbidden=True)
-    writes = BatchHandler(kv.is_cheap_write, kv.write_batch)
     maintenance = MaintenanceService(backend)
     history = HistoryService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
@@ -80,16 +78,16 @@ def all_methods(
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts, gets),  # encodes a large response in parts
-        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, writes),
-        _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range, writes),
-        _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn, writes),
+        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
+        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, kv.put_group),
+        _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range, kv.write),
+        _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn, kv.txn_group),
         _method("/etcdserverpb.KV/RangeStream", Policy.USER, kv.range_stream),
         _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact),
-        _method("/etcdserverpb.Watch/Watch", Policy.USER, watches.watch),
-        _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant, writes),
-        _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke, writes),
-        _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive),
+        _method("/etcdserverpb.Watch/Watch", Policy.USER, watches.watch, ends_without_leader=True),
+        _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant, leases.write),
+        _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke, leases.write),
+        _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive, ends_without_leader=True),
         _method("/etcdserverpb.Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
         _method("/etcdserverpb.Lease/LeaseLeases", Policy.USER, leases.leases),
         _method("/v3lockpb.Lock/Lock", Policy.USER, locks.lock),
@@ -136,20 +134,20 @@ def all_methods(
         _method("/kvstore.history.v1.History/StampList", Policy.USER, history.stamp_list),
         _method("/kvstore.history.v1.History/RevisionAt", Policy.USER, history.revision_at),
         _method("/kvstore.history.v1.History/Usage", Policy.ROOT, history.usage),
-        _method(SESSION_PATH, Policy.USER, sessions.stream),
+        _method(SESSION_PATH, Policy.USER, sessions.stream, is_multiplexed=True),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect
     return {method.path: protect(method) for method in methods}
 
 
 def _method(
-    path: str, policy: Policy, handler: Callable[..., Any], batch_handler: BatchHandler | None = None
+    path: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
 ) -> Method:
     """Describe a method. It is a streaming one if `handler` is an async generator."""
     messages = _IRREGULAR_MESSAGES.get(path) or _messages_named_after(path)
     if isasyncgenfunction(handler):
-        return Method(path, *messages, policy=policy, stream_handler=handler)
-    return Method(path, *messages, policy=policy, handler=handler, batch_handler=batch_handler)
+        return Method(path, *messages, policy=policy, stream_handler=handler, **traits)
+    return Method(path, *messages, policy=policy, handler=handler, group_handler=group_handler)
 
 
 def _messages_named_after(path: str) -> tuple[type[Message], type[Message]]:

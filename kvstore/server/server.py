@@ -6,7 +6,7 @@ disconnects from its peers, and closes the client port and the databases.
 
 Once the node has started, a put goes this way:
 
-1. The frontend reads the call and hands it to its method, which `kvstore.api.kv` implements.
+1. The frontend reads the call and hands it to its method, which checks it in `kvstore.api.pipeline`.
 2. The method turns it into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the entry
    to the `Replica`.
 3. The node loop (`kvstore.server.node`) runs the replica, which has Paxos decide the entry and applies it to the

@@ -26,6 +26,7 @@ from kvproto.status import Code
 
 from kvstore.state.database.tables import AUTHORS, META, delete_meta_value
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
+from kvstore.state.footprint import Footprint
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten_txn
 from kvstore.state.resumable import Resumable
@@ -152,7 +153,7 @@ class Auth:
             return UNRESTRICTED
         if (permissions := self._permissions.get(credential)) is None:
             if (user := self._owners.get(credential)) is None:
-                raise NotAuthenticated if credential == ANONYMOUS else InvalidToken
+                raise self.denial(credential)
             if ROOT in user.roles:
                 permissions = UNRESTRICTED
             else:
@@ -162,10 +163,16 @@ class Auth:
             self._permissions[credential] = permissions
         return permissions
 
-    def check(self, credential: int, request: Message) -> None:
+    def check(self, credential: int, request: Message | Footprint) -> None:
         """Raise `AccessDenied` unless the credential permits the keys that `request` names."""
         if self.is_enabled and not self.permissions(credential).allows(request):
             raise PermissionDenied
+
+    def denial(self, credential: int) -> AccessDenied:
+        """Return the error for a request that the credential does not permit."""
+        if credential in self._owners:
+            return PermissionDenied()
+        return NotAuthenticated() if credential == ANONYMOUS else InvalidToken()
 
     def check_get(self, credential: int, key: bytes) -> None:
         """Raise `AccessDenied` unless the credential permits reading `key`."""
@@ -192,6 +199,13 @@ class Auth:
             start = interval.end
             yield 1
 
+    def may_read(self, credential: int, request: Message | Footprint) -> bool:
+        """Return whether `check` would pass."""
+        try:
+            return self.permissions(credential).allows(request)
+        except AccessDenied:
+            return False
+
     def may_get(self, credential: int, keys: Sequence[bytes]) -> bool:
         """Return whether the credential permits reading all `keys`. Faster than `check_get` for each."""
         try:
@@ -213,10 +227,7 @@ class Auth:
         command = entry.WhichOneof("command")
         if command is None or command in _NODE_COMMANDS:
             return  # None is a command from a newer release: the replica stops instead of applying it
-        if command == "auth" and entry.auth.HasField("store_token"):
-            self.permissions(entry.credential)  # every user may log in
-        else:
-            yield from self.check_in_steps(entry.credential, getattr(entry, command))
+        yield from self.check_in_steps(entry.credential, getattr(entry, command))
 
     def permits(self, credential: int, request: Any) -> bool | None:
         """Return whether `check_in_steps` would pass, or None if that cannot be found out without pausing."""
@@ -226,6 +237,8 @@ class Auth:
                 return True
             if type(request) is rpc.RangeRequest or (type(request) is rpc.PutRequest and not request.lease):
                 return permissions.allows(request)
+            if type(request) is Footprint and len(request.parts) <= _QUICK_CHECK_STEPS and not request.leases:
+                return all(map(permissions.allows, request.parts))
             for step, _ in enumerate(self.check_in_steps(credential, request)):
                 if step == _QUICK_CHECK_STEPS:
                     return None
@@ -236,7 +249,7 @@ class Auth:
     def check_in_steps(self, credential: int, request: Any) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential permits the keys and the leases that `request` names."""
         permissions, kind = self.permissions(credential), type(request)
-        if permissions.is_root:
+        if permissions.is_root or (kind is AuthCommand and request.HasField("store_token")):  # every user may log in
             return
         if kind is PutBatch:
             if not permissions.writable.covers_all(request.keys[:]):
@@ -244,7 +257,8 @@ class Auth:
             yield from self.authorize_leases(credential, set(request.leases) - {0})
             return
         leases = {request.ID} if kind is rpc.LeaseRevokeRequest else set()
-        for count, part in enumerate(flatten_txn(request) if kind is rpc.TxnRequest else (request,), start=1):
+        parts = flatten_txn(request) if kind is rpc.TxnRequest else request.parts if kind is Footprint else (request,)
+        for count, part in enumerate(parts, start=1):
             if not permissions.allows(part):
                 raise PermissionDenied
             if type(part) is rpc.PutRequest and part.lease:

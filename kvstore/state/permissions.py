@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Increment
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvstore.state.footprint import Footprint
 from kvstore.state.intervals import Interval, interval
 from kvstore.state.operations import EXTENSIONS, increment
 from kvstore.state.operations.base import Access
@@ -104,8 +105,8 @@ class Permissions:
             return self._grants(request)
         if kind is Increment:
             return self._grants(increment.RULES.access(request))
-        if kind is rpc.TxnRequest:
-            return all(map(self.allows, flatten_txn(request)))
+        if kind is Footprint:
+            return all(map(self.allows, request.parts))
         return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
 
     def _grants(self, access: Access) -> bool:

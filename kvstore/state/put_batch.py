@@ -6,7 +6,6 @@ together, and kvclient sends its own already merged. The replica never regroups 
 
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
-from typing import Any
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse
@@ -16,9 +15,9 @@ from kvstore.state.results import CommandResult, PutBatchResult, Result
 _options = attrgetter("prev_kv", "ignore_value", "ignore_lease")
 
 
-def merge_puts(puts: Sequence[Any]) -> Entry | None:
-    """Return one entry for requests of one type, if they are several puts and none needs its key's previous state."""
-    if len(puts) == 1 or type(puts[0]) is not PutRequest or any(map(any, map(_options, puts))):
+def merge_puts(puts: Sequence[PutRequest]) -> Entry | None:
+    """Return one entry for puts, if they are several and none needs its key's previous state."""
+    if len(puts) == 1 or any(map(any, map(_options, puts))):
         return None
     entry = Entry()
     entry.put_batch.keys.extend([put.key for put in puts])

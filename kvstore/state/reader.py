@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
-from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse, TxnRequest, TxnResponse
+from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse, TxnResponse
 
 from kvstore.state.alarms import Alarms, AlarmTable
 from kvstore.state.auth import Auth
@@ -21,6 +21,7 @@ from kvstore.state.database.connection import Database
 from kvstore.state.database.schema import BUMPED_TO_ROW, GC_RESUME_ROW, installed_snapshot_end, read_progress
 from kvstore.state.database.tables import CONFIGURATIONS, read_meta_value
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, ReadInterruptedBySnapshot, RequestRejected, StateCorrupt
+from kvstore.state.footprint import Footprint
 from kvstore.state.leases import LeaseClock, Leases, LeaseTable
 from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberTable
@@ -35,16 +36,9 @@ from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
 from kvstore.state.timeline import Timeline
-from kvstore.state.txn import (
-    cheap_read_bytes,
-    execute_txn,
-    plan_txn,
-    read_bytes_bound,
-    scanned_keys_bound,
-    txn_is_readonly,
-)
+from kvstore.state.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
 from kvstore.state.unlogged import load_unlogged, unlogged_bytes
-from kvstore.state.validation import check_range, check_txn, parse_txn
+from kvstore.state.validation import ParsedTxn, check_range
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
 _PARSED_BYTES_MAX = 2048
@@ -194,6 +188,18 @@ class StoreReader:
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
 
+    def get_first(
+        self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool
+    ) -> list[tuple[bytes, int, int, int, int]]:
+        """Run `get` for the first of `keys`, until the values exceed `bytes_max` in total."""
+        found = []
+        for key in keys:
+            found.append(row := self.get(key, as_record=as_records))
+            bytes_max -= len(row[0])
+            if bytes_max < 0:
+                break
+        return found
+
     def range(self, request: RangeRequest) -> RangeResponse:
         """Run `range_in_steps` to its end without pausing."""
         return finish(self.range_in_steps(request))
@@ -250,29 +256,21 @@ class StoreReader:
             work.close()
         raise ReadInterruptedBySnapshot
 
-    def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Resumable[TxnResponse]:
+    def read_txn_in_steps(self, footprint: Footprint) -> Resumable[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
-
-        Args:
-            operations_max: The node's `--max-txn-ops`, or 0 for the default.
 
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
         """
-        parsed = check_txn(request, self.limits, operations_max=operations_max)
-        assert txn_is_readonly(request), "a transaction that may write must be decided first"
+        assert footprint.is_read_only, "a transaction that may write must be decided first"
         revision = self.revision
         budget = CostBudget(self._keyspace)
         with self.pin(revision):
-            plan = yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
+            plan = yield from self._read(plan_txn(self._keyspace, footprint.txn, budget, revision))
             return (yield from self._read(execute_txn(self._keyspace, plan, budget, revision)))
 
-    def cheap_read_bytes(self, request: object) -> int | None:
-        """Run `kvstore.state.txn.cheap_read_bytes`."""
-        return cheap_read_bytes(self.key_index, request)
-
-    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[tuple[int, int, int]]:
-        """Measure a validated transaction against the current state.
+    def dry_run_in_steps(self, request: ParsedTxn | DeleteRangeRequest) -> Resumable[tuple[int, int, int]]:
+        """Measure a valid transaction or delete against the current state.
 
         Returns:
             The number of its compares and operations, the keys that it may scan, and the bytes that it may read or
@@ -282,7 +280,10 @@ class StoreReader:
             LimitExceeded: If that is too much.
         """
         revision = self.revision
-        parsed, budget = parse_txn(request, self.limits), CostBudget(self._keyspace)
+        parsed = (
+            request if isinstance(request, ParsedTxn) else ParsedTxn([], [("request_delete_range", request)], [], 1)
+        )
+        budget = CostBudget(self._keyspace)
         try:
             with self.pin(revision):
                 yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))

@@ -25,7 +25,7 @@ from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 
-from kvproto.command_pb2 import OpenRetrySession
+from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     TxnResponse,
@@ -69,6 +69,15 @@ _BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
 _EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
 _DROP_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ?"  # noqa: S608 - constants
 _DROP_SESSION = "DELETE FROM retry_sessions WHERE id = ?"
+
+
+def result_query(retry: Entry) -> Entry:
+    """Return an entry that asks the log for the first result of a retry that is now forbidden, without its data.
+
+    The first attempt may have been permitted, and may still be on its way, so only the log can tell (Exactly once).
+    If it has no result, the query is denied in its place: its command names the empty key, which no role can permit.
+    """
+    return Entry(session=retry.session, sequence=retry.sequence, delete_range={})
 
 
 @dataclass(slots=True)

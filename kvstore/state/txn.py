@@ -24,8 +24,6 @@ from kvproto.etcd.rpc_pb2 import (
     PutRequest,
     PutResponse,
     RangeRequest,
-    RequestOp,
-    TxnRequest,
     TxnResponse,
 )
 
@@ -46,7 +44,6 @@ from kvstore.state.validation import Operation, ParsedExtension, ParsedTxn, chec
 
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128
-_CHEAP_READS_MAX = 10  # this many values of the largest size fit into a response
 
 _VALUE = Compare.VALUE  # looking it up on the class is slow
 _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
@@ -63,59 +60,6 @@ _OPERAND_FIELDS: dict[int, str] = {
     Compare.LEASE: "lease",
 }
 _HEADER_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
-
-
-def txn_is_readonly(request: TxnRequest) -> bool:
-    """Return whether no branch contains a write, in which case the transaction can bypass the log."""
-    return all(map(_operation_is_readonly, request.success)) and all(map(_operation_is_readonly, request.failure))
-
-
-def _operation_is_readonly(operation: RequestOp) -> bool:
-    match operation.WhichOneof("request"):
-        case "request_range":
-            return True
-        case "request_txn":
-            return txn_is_readonly(operation.request_txn)
-        case _:
-            return False
-
-
-def cheap_read_bytes(index: KeyIndex, request: object) -> int | None:
-    """Return the most bytes of stored values that a write would read now, without reading them.
-
-    Returns:
-        None if the write may be expensive: it has a range of keys, a nested transaction, or more than a few reads.
-    """
-    if type(request) is not TxnRequest:
-        return _single_key_read_bytes(index, request)
-    compares = request.compare[: _CHEAP_READS_MAX + 1]
-    reads, size_bytes = len(compares), 0
-    for compare in compares:
-        if compare.range_end:
-            return None
-        if compare.target == _VALUE:
-            size_bytes += index.value_length(compare.key)
-    for operation in request.success[:] + request.failure[:]:  # a slice iterates faster than the protobuf container
-        kind = operation.WhichOneof("request")
-        if kind is None or kind == "request_txn":
-            return None
-        part = getattr(operation, kind)
-        if kind in EXTENSIONS:
-            reads += 1
-        elif kind != "request_put" and part.range_end:
-            return None
-        elif _reads_value(part):
-            size_bytes += index.value_length(part.key)
-            reads += 1
-        if reads > _CHEAP_READS_MAX:
-            return None
-    return size_bytes if reads <= _CHEAP_READS_MAX else None
-
-
-def _single_key_read_bytes(index: KeyIndex, request: Any) -> int | None:
-    if type(request) is DeleteRangeRequest and request.range_end:
-        return None
-    return index.value_length(request.key) if _reads_value(request) else 0
 
 
 def _reads_value(request: object) -> bool:

@@ -7,9 +7,9 @@ gets the same error as in etcd. Every `check_` function raises a subclass of `Re
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from math import inf
 from typing import Any
 
+from kvproto.command_pb2 import Increment, PutBatch
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 from kvstore.state.draft import Draft
@@ -60,6 +60,20 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
         raise KeyNotProvided
 
 
+def check_command(command: object) -> tuple[bytes, ...] | None:
+    """Check a command other than a transaction. Return the keys whose values it reads, or None for a range of them."""
+    if type(command) is PutRequest:
+        check_put(command)
+        return (command.key,) if command.prev_kv or command.ignore_value else ()
+    if type(command) is DeleteRangeRequest:
+        check_delete_range(command)
+        if command.prev_kv:
+            return None if command.range_end else (command.key,)
+    if (type(command) is PutBatch and not all(command.keys[:])) or (type(command) is Increment and not command.key):
+        raise KeyNotProvided
+    return ()
+
+
 Operation = tuple[str, Any]
 """The name of the field that is set in a `RequestOp`, and its request, `ParsedTxn` or `ParsedExtension`."""
 
@@ -82,13 +96,6 @@ class ParsedExtension:
     response: Any = None
     draft: Draft | None = None
     keys: Sequence[bytes] = ()
-
-
-def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
-    """Return the parts of a transaction that has already passed `check_txn`."""
-    return _check_and_parse(
-        request, written=[], operations_max=TXN_TOTAL_OPERATIONS_MAX, depth_max=limits.txn_depth_max, remaining=inf
-    )
 
 
 def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int = 0) -> ParsedTxn:
@@ -114,7 +121,7 @@ def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int =
 
 
 def _check_and_parse(
-    request: TxnRequest, written: list[bytes | None], operations_max: int, depth_max: int, remaining: float
+    request: TxnRequest, written: list[bytes | None], operations_max: int, depth_max: int, remaining: int
 ) -> ParsedTxn:
     """Check sizes and operations. At most `remaining` compares and operations are allowed, nested ones included.
 

@@ -18,7 +18,6 @@ from kvstore.api.backend import HeaderFields, Listeners, NodeLimits, NodeStatus,
 from kvstore.api.method import Handler
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
-from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
@@ -59,6 +58,7 @@ class FakeReplica:
         self.cannot_apply_listeners = Listeners()
         self.quorum = asyncio.Event()
         self.quorum.set()
+        self._awaiting_quorum: list[Callable[[], None]] = []
         self.has_leader = True
         self.election_grace_s = 0.0  # how long calls may wait for a leader
         self.members = members(1)
@@ -82,6 +82,8 @@ class FakeReplica:
 
     def regain_quorum(self) -> None:
         self.quorum.set()
+        while self._awaiting_quorum:
+            self._awaiting_quorum.pop()()
 
     async def write(self, entry: Entry) -> Message:
         (result,) = await self.write_all([entry])
@@ -91,16 +93,15 @@ class FakeReplica:
         return result
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
-        if (
-            entries[0].credential == INTERNAL_CREDENTIAL
-            and entries[0].HasField("txn")
-            and not entries[0].txn.ByteSize()
-        ):
-            await self.quorum.wait()  # it only follows abandoned writes, so it is not counted as a call
-            return self.apply_all(entries)
         self.proposed += entries
         await self._wait_for_quorum()
         return self.apply_all(entries)
+
+    def after_abandoned_writes(self, callback: Callable[[], None]) -> None:
+        if self.quorum.is_set():
+            callback()
+        else:
+            self._awaiting_quorum.append(callback)
 
     async def open_session(self, token_hash: bytes, **fields) -> int:
         await self._wait_for_quorum()

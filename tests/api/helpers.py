@@ -6,7 +6,8 @@ import pytest
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import ApiError
+from kvstore.api import ApiError, Context, Method
+from kvstore.api.request import Request
 
 
 async def api_error(call: Awaitable[object]) -> tuple[Code, str]:
@@ -18,3 +19,22 @@ async def api_error(call: Awaitable[object]) -> tuple[Code, str]:
 
 async def stream_of(request: Message) -> AsyncIterator[Message]:
     yield request
+
+
+class RecordedRequest(Request):
+    outcome = None
+
+    def __init__(self, message: Message, context: Context) -> None:
+        super().__init__(message, lambda denial: context.audit_denial(denial, message))
+
+    def answer(self, outcome) -> None:
+        assert self.outcome is None
+        self.outcome = outcome
+        self.audit(getattr(outcome, "message", ""))
+
+
+async def call_group(method: Method, messages: list[Message], context: Context) -> list:
+    """Serve requests together, and return the outcome of each: an error, or a response that may be encoded."""
+    requests = [RecordedRequest(message, context) for message in messages]
+    await method.group_handler(requests, context)
+    return [request.outcome for request in requests]

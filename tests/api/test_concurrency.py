@@ -172,7 +172,7 @@ async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
 
 
 async def test_calls_wait_for_the_cleanups_of_their_caller_but_not_for_its_other_waiters(monkeypatch):
-    monkeypatch.setattr(concurrency, "CLEANUPS_MAX", 1)
+    monkeypatch.setattr(concurrency, "CLEANUP_BYTES_MAX", 1)
     node, may_delete, dequeue = Node(), asyncio.Event(), concurrency.WaitQueues._dequeue
 
     async def dequeue_later(*arguments) -> None:

@@ -1,6 +1,7 @@
 """What requests that are small, but cause much work, count towards their caller's write window and memory."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from kvproto.etcd.rpc_pb2 import Compare, LeaseGrantRequest, LeaseLeasesRequest
@@ -14,6 +15,7 @@ from kvstore.api.session import SessionService
 from kvstore.callers import WINDOW_UNITS, write_units
 from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
+from tests.api.helpers import RecordedRequest
 from tests.api.session.client import SessionClient
 from tests.callers.helpers import Node
 from tests.state.helpers import delete, entry, get, put, txn
@@ -21,6 +23,14 @@ from tests.waiting import until
 
 MB = 1 << 20
 LARGE_UNITS = 100  # too many for a caller's reserve
+
+
+async def window_units(replica, request) -> int:
+    """Make a write, and return what it has counted towards the window."""
+    context = Context(account=Node().connect("user"))
+    with patch.object(context.account.scheduler.writes, "leave") as leave:
+        await KvService(replica).write([RecordedRequest(request, context)], context)
+    return leave.call_args.args[0].units
 
 
 @pytest.mark.parametrize(
@@ -38,17 +48,23 @@ async def test_values_that_a_write_reads_count_towards_the_window(request_, mega
     kv = KvService(replica)
     await kv.put(put(b"large", bytes(MB)), Context())
 
-    units = await kv.reject_if_too_expensive(request_, Context())
+    units = await window_units(replica, request_)
 
     assert units // write_units(0, MB) == megabytes
-    assert kv.is_cheap_write(request_) == (megabytes == 0)
+
+
+async def test_write_whose_dry_run_is_rejected_still_counts_its_reads(replica):
+    """It may succeed when it is applied: here, once its lease has been granted."""
+    replica.apply(entry(put(b"q/1", bytes(1_400_000))))
+    request = txn(success=[put(b"k", lease=7), *[get(b"q/", b"q0")] * 10])
+    assert await window_units(replica, request) > write_units(0, 10 * 1_400_000)
 
 
 async def test_transaction_counts_towards_the_window_in_proportion_to_its_work(replica):
     replica.apply_all([entry(put(b"k%04d" % n)) for n in range(4000)])
 
     async def units(**parts) -> int:
-        return await KvService(replica).reject_if_too_expensive(txn(**parts), Context())
+        return await window_units(replica, txn(**parts))
 
     few, many = [
         await units(compare=[Compare(key=b"k", range_end=end, result="GREATER")], success=[put(b"a")])
@@ -76,7 +92,7 @@ SCANS = [get(b"k", b"l", limit=1, sort_target="MOD")] * 8
 async def test_transaction_counts_the_scans_that_earlier_writes_could_lead_it_to(request_, replica):
     replica.apply_all([entry(put(b"k%04d" % n)) for n in range(4000)])
 
-    assert await KvService(replica).reject_if_too_expensive(request_, Context()) > WINDOW_UNITS
+    assert await window_units(replica, request_) > WINDOW_UNITS
 
 
 async def test_large_reads_queue_under_a_low_memory_limit():
@@ -137,7 +153,8 @@ async def test_cancelled_write_keeps_its_place_in_the_window(replica):
     node = Node()
     account, window = node.connect("user"), node.scheduler.writes
     replica.lose_quorum()
-    call = account.spawn(KvService(replica).put(put(b"a"), Context(account=account, request_bytes=WINDOW_UNITS << 11)))
+    replica.limits = replica.limits._replace(request_bytes_max=4 * MB)
+    call = account.spawn(KvService(replica).put(put(b"a", bytes(2 * MB)), Context(account=account)))
     await replica.has_blocked_calls.wait()
     call.cancel()
     await asyncio.wait([call])

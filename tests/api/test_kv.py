@@ -11,7 +11,6 @@ from kvproto.status import Code
 from kvstore.api import Context
 from kvstore.api.backend import NodeLimits
 from kvstore.api.kv import KvService
-from kvstore.callers import write_units
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, kv_handler
 from tests.api.helpers import api_error
@@ -232,10 +231,3 @@ async def test_raised_transaction_limit_travels_in_the_log_entry():
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
     assert (await KvService(replica).txn(request, Context())).succeeded
-
-
-async def test_write_whose_dry_run_is_rejected_still_counts_its_reads(replica):
-    """It may succeed when it is applied: here, once its lease has been granted."""
-    kv, operations = KvService(replica), [put(b"k", lease=7), *[get(b"q/", b"q0")] * 10]
-    await kv.put(put(b"q/1", bytes(1_400_000)), Context())
-    assert await kv.reject_if_too_expensive(txn(success=operations), Context()) > write_units(0, 10 * 1_400_000)

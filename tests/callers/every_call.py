@@ -34,9 +34,8 @@ from kvstore.api.registry import SESSION_PATH
 from kvstore.net.http2 import frames
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.results import Rejection
-from kvstore.state.txn import txn_is_readonly
 from tests.api.fake_replica import FakeReplica
-from tests.state.helpers import entry, get, grant, put, txn
+from tests.state.helpers import entry, get, grant, put, txn, txn_is_readonly
 from tests.virtual.cluster import VirtualCluster
 
 NAME = b"q"

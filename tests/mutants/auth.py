@@ -7,13 +7,10 @@ A *put batch* is one log entry with several independent puts.
 
 from typing import Final
 
-from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
-from kvstore.api.frontend.batches import Batch
-from kvstore.api.kv import KvService
+from kvstore.api.pipeline import Pipeline
 from kvstore.api.session import SessionService
-from kvstore.api.session.stream import SessionStream
 from kvstore.api.watch.hub import WatchStream
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import Executor
@@ -30,6 +27,7 @@ _COST_TEST: Final = (
     f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
 )
 _LEADER_COUNTS_ALL: Final = Edit(Quota._added_bytes, "entries = _without_denied(entries, auth)", "pass")
+_NODE_PERMITS_ALL: Final = Edit(Pipeline.write, "await self._authorize_writes(valid, context)", "valid")
 
 MUTANTS: Final = (
     Mutant(
@@ -39,14 +37,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "makes room for a write before it is authorized",
-        Edit(KvService._execute, "await self.authorize(request, context)", "pass"),
+        _NODE_PERMITS_ALL,
         _LEADER_COUNTS_ALL,
         test=f"{_NON_INTERFERENCE}::test_others_see_no_trace_of_denied_calls_near_a_quota[default]",
     ),
     Mutant(
         "lets a denied write take the room of others",
-        Edit(KvService.reject_if_too_expensive, "await self.wait_for_read_index(context)", "pass"),
-        Edit(KvService._execute, "await self.authorize(request, context)", "pass"),
+        Edit(Pipeline._dry_run, "await self._catch_up(context)", "pass"),
+        _NODE_PERMITS_ALL,
         _LEADER_COUNTS_ALL,
         test=f"{_NON_INTERFERENCE}::test_small_denied_transaction_neither_compacts_nor_raises_nospace[1h]",
     ),
@@ -57,27 +55,27 @@ MUTANTS: Final = (
     ),
     Mutant(
         "measures a write before it is authorized",
-        Edit(KvService._execute, "await self.authorize(request, context)", "pass"),
+        _NODE_PERMITS_ALL,
         test=_COST_TEST,
     ),
     Mutant(
-        "batches calls before they are authorized",
-        Edit(Batch._parse_and_route, "permits is None or permits(call.request) is True", "True"),
-        test=_COST_TEST,
+        "authorizes a write before it has bounded it",
+        Edit(Pipeline.write, "_validate(requests,", "_validate(await self._authorize_writes(requests, context),"),
+        test="tests/api/contract/test_bounded_work.py::test_user_without_a_role_is_refused_400_000_operations_by_their_number",
     ),
     Mutant(
         "proposes a forbidden write of a session as it is",
-        Edit(SessionStream._admit, "entry.delete_range.CopyFrom(_STAND_IN)", "pass"),
+        Edit(Pipeline._authorize_writes, "result_query(request.entry)", "request.entry"),
         test=f"{_API_TESTS}::test_forbidden_write_of_a_session_brings_no_data_into_the_log",
     ),
     Mutant(
         "denies a write of a session on stale permissions",
-        Edit(SessionStream._submit_writes, "await self._catch_up()", "pass"),
+        Edit(Pipeline._authorize_writes, "await self._catch_up(context)", "pass"),
         test="tests/api/auth/test_stale_permissions.py::test_node_catches_up_before_it_denies_a_pipelined_request[put]",
     ),
     Mutant(
         "does not audit a forbidden get of a batch if the client hangs up",
-        Edit(AuthInterceptor._call_batch, "method.batch_handler.takes_forbidden and", "False and"),
+        Edit(Pipeline._catch_up_for, "request.audit(PermissionDenied.message)", "pass"),
         test="tests/api/auth/test_authorization.py::test_forbidden_gets_of_an_unanswered_batch_are_audited[hang-up]",
     ),
     Mutant(
@@ -118,7 +116,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "believes the identity in a client's entry",
-        Edit(SessionStream._admit, "entry.credential = ", "entry.credential = entry.credential or "),
+        Edit(Pipeline._entry, "entry.credential = ", "entry.credential = entry.credential or "),
         test=f"{_API_TESTS}::test_session_ignores_a_claimed_identity",
     ),
     Mutant(

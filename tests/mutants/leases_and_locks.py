@@ -199,7 +199,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps the key of a lock call that was cancelled while enqueuing",
-        Edit(WaitQueues._undo_enqueue, "await self._dequeue(entry)", "pass"),
+        Edit(WaitQueues._undo_enqueue, "await self._dequeue(entry, account)", "pass"),
         test="tests/api/test_concurrency.py::test_call_abandoned_while_enqueuing_leaves_no_key",
     ),
 )

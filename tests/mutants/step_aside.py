@@ -3,9 +3,9 @@
 from typing import Final
 
 from kvstore.acceptor_log.space import DiskSpace
-from kvstore.api.base import Service
 from kvstore.api.client_requests import ClientRequests
 from kvstore.api.concurrency import WaitQueues
+from kvstore.api.pipeline import Pipeline
 from kvstore.api.watch import WatchService
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.election import Election
@@ -117,7 +117,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "takes writes although it cannot apply",
-        Edit(Service.enter_window, "if self._backend.cannot_apply:", "if False:"),
+        Edit(Pipeline.enter_window, "if self._backend.cannot_apply:", "if False:"),
         test=f"{_CLIENTS}::test_node_refuses_exactly_the_calls_that_would_wait",
     ),
     Mutant(

@@ -18,11 +18,13 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.database.verification import Verification
+from kvstore.state.footprint import Footprint
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import LeasesExpired, Rejection
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
+from kvstore.state.validation import check_txn
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
@@ -74,9 +76,21 @@ def run_in_one_slot(store: Store, *commands):
     return apply_batches(store, batch(*map(entry, commands)))
 
 
+def footprint(request: TxnRequest) -> Footprint:
+    return Footprint(check_txn(request, StateLimits()))
+
+
+def txn_is_readonly(request: TxnRequest) -> bool:
+    """Return whether a transaction, which may be invalid, has only ranges."""
+    return all(
+        txn_is_readonly(each.request_txn) if each.HasField("request_txn") else each.HasField("request_range")
+        for each in (*request.success, *request.failure)
+    )
+
+
 def read_txn(store: Store, request: TxnRequest):
     """Run a read-only transaction. The store returns a generator, which `finish` runs to its end."""
-    return finish(store.read_txn_in_steps(request))
+    return finish(store.read_txn_in_steps(Footprint(check_txn(request, store.limits))))
 
 
 def lease_keys(store: Store, lease_id: int) -> list[bytes]:

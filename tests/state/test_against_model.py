@@ -24,7 +24,6 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.errors import RequestRejected
 from kvstore.state.mvcc import history_table, key_index, keyspace
 from kvstore.state.store import Store
-from kvstore.state.txn import txn_is_readonly
 from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
@@ -39,6 +38,7 @@ from tests.state.helpers import (
     op,
     read_txn,
     to_model_format,
+    txn_is_readonly,
     verify,
 )
 from tests.state.model import Model

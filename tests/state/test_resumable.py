@@ -19,6 +19,7 @@ from tests.state.helpers import (
     crash_and_reopen,
     delete,
     entry,
+    footprint,
     get,
     grant,
     interleave,
@@ -117,7 +118,7 @@ def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
     # `interleave` applies one of these after each step of the read. For None it applies nothing.
     writes = [None] * steps_before_writes + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled_store()
-    assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == read_txn(filled_store(), READ_TXN)
+    assert interleave(store, store.read_txn_in_steps(footprint(READ_TXN)), writes) == read_txn(filled_store(), READ_TXN)
     store = filled_store()
     assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == lease_keys(filled_store(), LEASE)
 

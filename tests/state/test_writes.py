@@ -8,13 +8,13 @@ from kvproto.status import Code
 from kvstore.state.errors import UnknownCommand
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection
-from kvstore.state.txn import txn_is_readonly
 from tests.state.helpers import (
     batch,
     crash_and_reopen,
     delete,
     dump,
     entry,
+    footprint,
     get,
     new_store,
     op,
@@ -238,7 +238,7 @@ def test_range_delete_spans_pages(store):
     ],
 )
 def test_readonly_txns(request_, readonly):
-    assert txn_is_readonly(request_) is readonly
+    assert footprint(request_).is_read_only is readonly
 
 
 def test_deepest_allowed_txn_parses_inside_a_batch():

@@ -1,13 +1,13 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
 It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
-which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked by
-`Service.authorize` before a handler looks at any data, and again against the very state that it reads or changes.
+which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked later,
+before a handler looks at any data, and again against the very state that it reads or changes.
 
 It also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
 """
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -25,8 +25,10 @@ from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
-from kvstore.api.method import BatchHandler, BatchResponses, Context, Method, Policy
-from kvstore.callers import Account, drop_tracebacks
+from kvstore.api.method import Context, Method, Policy
+from kvstore.api.metrics import UNARY_PATHS
+from kvstore.api.request import Request
+from kvstore.callers import Account
 from kvstore.state.auth import (
     ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
@@ -51,23 +53,22 @@ class AuthInterceptor(Service):
 
     def protect(self, method: Method) -> Method:
         """Return `method` with handlers that enforce its policy."""
-        batch = method.batch_handler
         return replace(
             method,
             handler=None if method.handler is None else partial(self._call_unary, method),
             stream_handler=None if method.stream_handler is None else partial(self._call_stream, method),
-            batch_handler=None if batch is None else replace(batch, handle=partial(self._call_batch, method)),
+            group_handler=None if method.group_handler is None else partial(self._call_group, method),
             authenticator=self,
         )
 
-    def identify(self, context: Context) -> None:
-        """Move the account if the local state already knows the caller."""
-        if not self._backend.store.auth.is_enabled:
-            context.account.log_in("")
-            return
+    def identify(self, context: Context) -> bool:
+        """Move the account if the local state already knows the caller, and return whether it does."""
         with suppress(AccessDenied):
-            self._identify(Policy.USER, find_token(context), context)
+            if self._backend.store.auth.is_enabled:
+                self._identify(Policy.USER, find_token(context), context)
             self._log_in(context)
+            return True
+        return False
 
     async def authenticate(self, method: Method, context: Context) -> None:
         """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
@@ -80,24 +81,12 @@ class AuthInterceptor(Service):
         try:
             await self._enforce_policy(Policy.USER if method.policy is Policy.ROOT else method.policy, context)
         except ApiError as error:
-            if _is_denial(error):
+            if error.message in ACCESS_DENIED_MESSAGES:
                 if context.account.caller.kind == "host":  # it connected before authentication was enabled
                     context.account.log_out()
                 self._record(method, context, error.message)
             raise
         self._log_in(context)
-
-    def permission_check(self, handler: BatchHandler, context: Context) -> Callable[[Any], bool | None] | None:
-        """Return a test of whether the local state permits a request, or None if `handler` may be given any."""
-        auth = self._backend.store.auth
-        if not auth.is_enabled:
-            return None
-        with suppress(AccessDenied):
-            if not context.credential:
-                self._identify(Policy.USER, find_token(context), context)
-            if auth.permissions(context.credential).is_root or handler.takes_forbidden:
-                return None
-        return partial(auth.permits, context.credential)
 
     def _log_in(self, context: Context) -> None:
         if not self._backend.store.auth.is_enabled:
@@ -112,48 +101,34 @@ class AuthInterceptor(Service):
         if type(request) is rpc.AlarmRequest and request.action != rpc.AlarmRequest.GET:
             policy = Policy.ROOT
         is_audited = False
-        context.audit = partial(self._record, method, request=request)
+        context.audit = lambda context, outcome, _part: self._record(method, context, outcome, request)
         try:
             await self._enforce_policy(policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
             await self._check_leader_and_cluster_id(context)
             response = await method.handler(request, context)
         except BaseException as error:
-            if is_audited or _is_denial(error):
-                self._record(method, context, _outcome(error), request)
+            outcome = error.message if isinstance(error, ApiError) else "unknown"
+            if is_audited or outcome in ACCESS_DENIED_MESSAGES:
+                self._record(method, context, outcome, request)
             raise
         if is_audited:
             self._record(method, context, "ok", request)
         return response
 
-    async def _call_batch(self, method: Method, requests: Sequence[Message], context: Context) -> BatchResponses:
-        assert method.batch_handler is not None
+    async def _call_group(self, method: Method, requests: Sequence[Request], context: Context) -> None:
+        assert method.group_handler is not None
+        assert method.policy is Policy.USER
+        context.audit, context.policy = partial(self._record, method), method.policy
         try:
-            await self._enforce_policy(method.policy, context)
+            if not context.credential:  # otherwise the calls have logged in, and the pipeline authorizes each
+                await self._enforce_policy(method.policy, context)
             await self._check_leader_and_cluster_id(context)
-            responses = await method.batch_handler.handle(requests, context)
-        except BaseException as error:
-            if method.batch_handler.takes_forbidden and not _is_denial(error):  # such as a client that hangs up
-                for index, request in enumerate(requests):
-                    if self._backend.store.auth.permits(context.credential, request) is False:
-                        self._record_in_batch(method, context, PermissionDenied.message, request, index)
-            if not isinstance(error, ApiError):
-                raise
-            drop_tracebacks(error)
-            responses = iter([error] * len(requests))
-
-        def audited() -> BatchResponses:
-            for index, response in enumerate(responses):
-                # Successful responses are already serialized.
-                if type(response) is not bytes and _is_denial(response):
-                    self._record_in_batch(method, context, _outcome(response), requests[index], index)
-                yield response
-
-        return audited() if self._backend.store.auth.is_enabled else responses
-
-    def _record_in_batch(self, method: Method, context: Context, outcome: str, request: Message, index: int) -> None:
-        caller = context.callers[index] if context.callers else context.caller
-        self._record(method, replace(context, caller=caller), outcome, request)
+        except ApiError as error:
+            for request in requests:
+                request.answer(error)
+        else:
+            await method.group_handler(requests, context)
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None
@@ -172,8 +147,7 @@ class AuthInterceptor(Service):
                     yield response
                     del response  # or an idle stream would keep it, uncounted
         except ApiError as error:
-            if _is_denial(error):
-                self._record(method, context, error.message)
+            context.audit_denial(error.message)
             raise
 
     async def _while_authenticated(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
@@ -246,12 +220,5 @@ class AuthInterceptor(Service):
             request = None
         caller = context.caller
         source = {"user": user, "address": caller.address, "certificate": caller.common_name}
-        self._audit.record(event, request, method=method.name, outcome=outcome, **source)
-
-
-def _is_denial(error: object) -> bool:
-    return _outcome(error) in ACCESS_DENIED_MESSAGES
-
-
-def _outcome(error: object) -> str:
-    return error.message if isinstance(error, ApiError) else "unknown"
+        path = UNARY_PATHS.get(type(request), method.path) if method.is_multiplexed else method.path
+        self._audit.record(event, request, method=path.rpartition("/")[2], outcome=outcome, **source)

@@ -9,16 +9,17 @@ from dataclasses import replace
 from typing import Any, Final
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import AuthCommand, Entry
+from kvproto.command_pb2 import AuthCommand
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
 from kvstore.api.auth.passwords import PasswordChecker
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.base import ResponseT, Service
+from kvstore.api.base import ResponseT
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
+from kvstore.api.pipeline import Pipeline
 from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.errors import RequestTooLarge
 from kvstore.state.permissions import ROOT_GRANT
@@ -29,7 +30,7 @@ _COMMAND_FIELDS: Final = {field.message_type: field.name for field in AuthComman
 _LOGIN_FAILED: Final = Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 
 
-class AuthService(Service):
+class AuthService(Pipeline):
     """Handlers of `etcdserverpb.Auth`."""
 
     def __init__(self, backend: Backend, tokens: TokenProvider) -> None:
@@ -81,7 +82,7 @@ class AuthService(Service):
             await self._with_deadline(self._hash_password(request, context), context)
         command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
         # The state machine answers every auth command with an AuthStatusResponse, of which only the header is used.
-        applied = await self._write(Entry(auth=command), rpc.AuthStatusResponse, context)
+        applied = await self.write_one(command, context)
         response: Message = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))(header=applied.header)
         return response
 

@@ -16,20 +16,19 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
-from kvproto.etcd.rpc_pb2 import AuthStatusResponse
+from kvproto.command_pb2 import AuthCommand, StoreToken
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
+from kvstore.api.pipeline import Pipeline
 
 TOKEN_TTL_S: Final = 300
 
 _TOKEN_FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
 
 
-class TokenProvider(Service):
+class TokenProvider(Pipeline):
     """Issues and validates tokens. A token expires between `ttl_s` and twice that long after its last use."""
 
     def __init__(self, backend: Backend, *, ttl_s: int) -> None:
@@ -40,7 +39,7 @@ class TokenProvider(Service):
     async def issue(self, context: Context) -> str:
         """Replicate a new token for the context's credential and return it, or raise `ApiError`."""
         secret = secrets.token_hex(16)
-        await self._replicate(_digest(secret), context)
+        await self._store(_digest(secret), context)
         return f"{secret}.{self._backend.store.applied_end}"
 
     def validate_and_renew(self, token: str) -> int | None:
@@ -60,14 +59,13 @@ class TokenProvider(Service):
 
     async def _renew(self, digest: str, credential: int) -> None:
         with suppress(ApiError):  # the next use tries again
-            await self._replicate(digest, Context(credential=credential))
+            await self._store(digest, Context(credential=credential))
         del self._renewals[digest]
 
-    async def _replicate(self, digest: str, context: Context) -> None:
+    async def _store(self, digest: str, context: Context) -> None:
         now_s = math.floor(time.time())
         token = StoreToken(token_hash=bytes.fromhex(digest), now_s=now_s, expires_at_s=now_s + 2 * self._ttl_s)
-        # The state machine answers auth commands with an `AuthStatusResponse` that has only a header.
-        await self._write(Entry(auth=AuthCommand(store_token=token)), AuthStatusResponse, context)
+        await self.write_one(AuthCommand(store_token=token), context)
 
 
 def find_token(context: Context) -> str:

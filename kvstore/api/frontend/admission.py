@@ -11,7 +11,6 @@ from functools import cache
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
-from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -22,7 +21,7 @@ from kvstore.api.frontend.item_count import has_more_items, is_repeated
 from kvstore.api.method import Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.callers import Account, drop_tracebacks
-from kvstore.net.http2 import CallRejected, Compressed
+from kvstore.net.http2 import CallRejected, Compressed, RequestHeaders
 from kvstore.net.unix import host_and_port
 from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
 from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
@@ -71,12 +70,11 @@ class Dispatcher:
     ) -> None:
         # A lower request limit does not lower the message limit, because kvclient puts many requests into one message.
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
-        self.request_bytes_max = request_bytes_max
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
         self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
         self.authenticator: Authenticator | None = None
-        self.open_batches: dict[object, Any] = {}  # those that further calls may join
+        self.open_groups: dict[object, Any] = {}  # those that further calls may join
         self.requests_in_flight = self.streams = 0
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
@@ -87,19 +85,25 @@ class Dispatcher:
         """Return the method that serves a gRPC path now."""
         return self.methods.get(path) or (self.fallback(path) if self.fallback else None)
 
-    def identify(self, context: Context) -> None:
-        """Take a connection out of the anonymous pool if its certificate or a call's metadata allow that."""
+    def identify(self, context: Context) -> bool:
+        """Log a connection in if its certificate or a call's metadata allow that, and return whether they do."""
         if self.authenticator is not None:
-            self.authenticator.identify(context)
-        elif self.fallback is None:  # no method needs a login
+            return self.authenticator.identify(context)
+        if self.fallback is None:  # no method needs a login
             context.account.log_in("")
+        return self.fallback is None
+
+    def starts_early(self, headers: RequestHeaders) -> bool:
+        """Return whether a call can fail before its first message, and so must be started without one."""
+        method = self.methods.get(headers.path)
+        return method is not None and method.ends_without_leader and Context(metadata=headers.metadata).requires_leader
 
     async def admit(self, method: Method, context: Context) -> None:
         """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        # Batched methods wait only to read: the client's window updates may be behind writes that it has yet to send.
-        if context.account.unsent_bytes and method.batch_handler is None:
+        # Grouped methods wait only to read: the client's window updates may be behind writes that it has yet to send.
+        if context.account.unsent_bytes and method.group_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
@@ -122,8 +126,7 @@ class Dispatcher:
         try:
             if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
                 return method.request_class.FromString(data), size, 0
-            # A batch of the session stream may hold many transactions.
-            items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.request_class is ClientBatch else _ITEMS_MAX
+            items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.is_multiplexed else _ITEMS_MAX
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
                 raise TooManyOperations
             # Two bytes can become an object of 150. Protobuf does not report what it allocates, and counting the
@@ -164,7 +167,6 @@ class Dispatcher:
             request = await anext(requests, None)
             if request is None or await anext(requests, None) is not None:
                 raise ApiError(Code.INTERNAL, f"grpc: {method.path} takes exactly one message")
-            context.request_bytes = request.ByteSize()
             yield await self.call_unary(method, request, context)
 
         return handle_unary

@@ -1,6 +1,6 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
-A unary call that arrives complete joins a batch (`kvstore.api.frontend.batches`). All other calls are handled as
+A unary call that arrives complete joins a group (`kvstore.api.frontend.unary`). All other calls are handled as
 streams, with backpressure in both directions: unconsumed requests keep the client's flow-control window closed, and
 unread responses block the handler.
 """
@@ -13,7 +13,6 @@ from contextlib import aclosing, closing
 from typing import Final, assert_never
 
 from google.protobuf.message import Message
-from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method, StreamHandler
@@ -25,7 +24,7 @@ from kvstore.api.frontend.admission import (
     identify_caller,
     must_wait_to_parse,
 )
-from kvstore.api.frontend.batches import CALL_BYTES, FLUSH_THRESHOLD_BYTES, Batch, Call
+from kvstore.api.frontend.unary import CALL_BYTES, Call, CallGroup
 from kvstore.callers import TASK_BYTES, Account, Holding
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
@@ -39,7 +38,7 @@ from kvstore.net.http2 import (
     ServerConnection,
     UnaryCallReceived,
 )
-from kvstore.net.http2.calls import LEADER_STREAM_PATHS
+from kvstore.state.limits import SMALL_COMMAND_BYTES
 
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
@@ -99,8 +98,8 @@ class _StreamCall(StreamWriter):
             self._requests.set(self.parsed_bytes + _MESSAGE_OVERHEAD_BYTES * len(self._messages))
 
     def _release_request(self) -> None:
-        if self.method is not None and self.method.request_class is ClientBatch:
-            self.parsed_bytes = 0  # unlike other handlers, that of a session drops a request before it waits
+        if self.method is not None and self.method.is_multiplexed:
+            self.parsed_bytes = 0
             self._count_requests()
 
     def __aiter__(self) -> AsyncIterator[Message]:
@@ -110,7 +109,7 @@ class _StreamCall(StreamWriter):
         while not self._messages:
             if self._half_closed:
                 raise StopAsyncIteration
-            if self.parsed_bytes > FLUSH_THRESHOLD_BYTES:
+            if self.parsed_bytes > SMALL_COMMAND_BYTES:
                 self._release_request()
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
@@ -160,19 +159,18 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     Attributes:
         caller: The client's address and certificate.
-        handlers: The task or batch of each call that has neither ended nor been cancelled, by stream id.
-        batched_metadata: That of the latest unary call if a batch handler accepted it, until any call fails.
+        handlers: The task or group of each call that has neither ended nor been cancelled, by stream id.
     """
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
-        super().__init__(ServerConnection(message_bytes_max=dispatcher.message_bytes_max), on_closed)
+        http2 = ServerConnection(message_bytes_max=dispatcher.message_bytes_max, starts_early=dispatcher.starts_early)
+        super().__init__(http2, on_closed)
         self._dispatcher = dispatcher
-        self.handlers: dict[int, asyncio.Task[None] | Batch] = {}
+        self.handlers: dict[int, asyncio.Task[None] | CallGroup] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
         self._last_request_at = 0.0
         self._identified_stream_id = 0
         self._stall_timer: asyncio.TimerHandle | None = None
-        self.batched_metadata: object = None
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while a call is running or a response is unsent."""
@@ -209,22 +207,22 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._last_request_at = self._loop.time()
         if self.account.is_anonymous:
             self._identify_by_newest_call()
-        batch = None
+        group = None
         for event in events:
             match event:
                 case UnaryCallReceived():  # capturing the fields in the pattern is slower
                     stream_id, headers, message = event
                     held_bytes = len(message) + CALL_BYTES
-                    if batch is None or batch.headers is not headers:  # equal headers are parsed to the same object
-                        batch = self._open_batch(headers, message, is_alone=len(events) == 1)
+                    if group is None or group.is_full or group.headers is not headers:  # equal headers are one object
+                        group = self._open_group(headers, message, is_alone=len(events) == 1)
                         held_bytes += TASK_BYTES if self.handlers else 0  # a shared account holds no memory
-                    if batch is None:
+                    if group is None:
                         self._on_call_started(stream_id, headers)
                         self._on_message(stream_id, message)
                         self._on_half_close(stream_id)
                     else:
                         self.call_bytes += held_bytes
-                        batch.add(Call(self, stream_id, message, held_bytes))
+                        group.add(Call(self, stream_id, message, held_bytes))
                 case CallStarted(stream_id, headers):
                     self._on_call_started(stream_id, headers)
                 case MessageReceived(stream_id, message):
@@ -299,17 +297,15 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _on_sent(self, size: int) -> None:
         self._dispatcher.bytes_sent += size
 
-    def context(self, headers: RequestHeaders, account: Account | None = None) -> Context:
-        """Return the context for a call that is charged to `account`, by default that of the connection."""
-        own, stopping = self.account, self._dispatcher.stopping
-        return Context(
-            headers.timeout_s, headers.metadata, stopping, own.can_build_response, self.caller, account or own
-        )
+    def context(self, headers: RequestHeaders) -> Context:
+        """Return the context for a call."""
+        account, stopping = self.account, self._dispatcher.stopping
+        return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
         for stream_id in stream_ids:
             task = self.handlers.pop(stream_id, None)
-            if isinstance(task, Batch):
+            if isinstance(task, CallGroup):
                 task = task.cancel_one()
             elif task is not None:
                 task.cancel()
@@ -319,33 +315,22 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     # Unary calls
 
-    def _open_batch(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> Batch | None:
-        """Return the batch for a complete call to join, or None unless its method is a unary one.
+    def _open_group(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallGroup | None:
+        """Return the group for a complete call to join, or None unless its method is a unary one.
 
-        A small call that arrives alone, with the login of a cheap one before it, joins those of the caller's other
-        connections. They run in the caller's shared account, so that no connection pays for its neighbours' time.
+        Applications tend to have many connections with one small call each, so those are grouped by their caller.
         """
         dispatcher, account, caller = self._dispatcher, self.account, self.caller
         if (method := dispatcher.methods.get(headers.path)) is None or method.handler is None:
             return None
-        is_shared = (
-            is_alone
-            and method.batch_handler is not None
-            and headers.metadata == self.batched_metadata
-            and type(message) is bytes
-            and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
-            and not account.is_anonymous
-            and (not account.scheduler.is_under_pressure or account.can_build_large_response())
-        )
-        key = (account.caller if is_shared else self, headers, caller.common_name, caller.has_server_certificate)
-        batch: Batch | None = dispatcher.open_batches.get(key)
-        if batch is None:
-            context = self.context(headers)
-            if is_shared:
-                dispatcher.identify(context)  # authentication may have been enabled since
-                context.account = account.scheduler.shared_account(account.caller)
-            batch = dispatcher.open_batches[key] = Batch(dispatcher, method, headers, context, key)
-        return batch
+        is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
+        has_room = not account.scheduler.is_under_pressure or account.can_build_large_response()
+        owner = account.caller if method.group_handler and is_alone and is_small and has_room else self
+        key = (owner, headers, caller.common_name, caller.has_server_certificate)
+        group: CallGroup | None = dispatcher.open_groups.get(key)
+        if group is None or not group.open_to(self):
+            group = dispatcher.open_groups[key] = CallGroup(dispatcher, method, headers, self, key)
+        return group
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
         """Release a call, and return whether its client was still waiting.
@@ -361,7 +346,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._send_error(call.stream_id, response)
         else:
             self._calls.respond(call.stream_id, response)
-            if type(response) is list or len(response) > FLUSH_THRESHOLD_BYTES:
+            if type(response) is list or len(response) > SMALL_COMMAND_BYTES:
                 self.flush()  # so that the account is up to date for the next response
         return True
 
@@ -378,7 +363,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             dispatcher=self._dispatcher,
             account=self.account,
         )
-        if headers.path in LEADER_STREAM_PATHS and self.context(headers).requires_leader:
+        if self._dispatcher.starts_early(headers):
             asyncio.get_running_loop().call_later(_SILENT_STREAM_START_S, self._start_silent_stream, stream_id)
 
     def _start_silent_stream(self, stream_id: int) -> None:
@@ -446,7 +431,6 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 self.flush_soon()
 
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
-        self.batched_metadata = None
         message = api_error.message
         if type(api_error) is CannotApply and (stream := self._calls.streams.get(stream_id)) is not None:
             self._connection.drain()  # a load balancer can choose another node only for a new connection

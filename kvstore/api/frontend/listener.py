@@ -19,7 +19,6 @@ from kvstore.api.frontend.gateway import HttpConnection, Probes
 from kvstore.api.frontend.grpc_connection import GrpcConnection
 from kvstore.api.frontend.health import HealthService
 from kvstore.api.frontend.reflection import reflection_method
-from kvstore.api.method import BatchHandler
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
 from kvstore.net import Listener, Spawn, connection_limits
@@ -167,14 +166,11 @@ class _Refusal(NamedTuple):
     def reject(self, _request: object, _context: Context) -> NoReturn:
         raise NotReady(self.reason, rpc_can_write=self.path not in READ_ONLY_PATHS, is_starting=self.is_starting)
 
-    def identify(self, context: Context) -> None:
-        pass
+    def identify(self, context: Context) -> bool:  # noqa: ARG002
+        return False
 
     async def authenticate(self, method: Method, context: Context) -> None:
         self.reject(method, context)
-
-    def permission_check(self, handler: BatchHandler, context: Context) -> None:
-        pass
 
 
 class Frontend:

@@ -5,16 +5,13 @@ to writes by sequence number, and to reads by read id.
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import IncrementResponse
-from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, LeaseRevokeResponse, PutResponse, TxnResponse
-from kvproto.session_pb2 import Error, ReadResponse, ServerBatch
+from kvproto.etcd.rpc_pb2 import PutResponse, TxnResponse
+from kvproto.session_pb2 import Error, ReadResponse, ServerBatch, WriteResponse
 
 from kvstore.callers import Account, Holding
-from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.errors import ResponseDropped
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import split_result
@@ -26,15 +23,15 @@ UNSENT_READ_BYTES_MAX: Final = 8 << 20
 UNSENT_WRITE_BYTES_MAX: Final = 128 << 20
 """With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
 
+_RESPONSE_FIELDS: Final = {field.message_type: field.name for field in WriteResponse.DESCRIPTOR.fields}
 _RESPONSE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without keys and values
 
 
 class ResponseBuffer:
     """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake_sender`."""
 
-    def __init__(self, audit_denial: Callable[[str], None], account: Account) -> None:
+    def __init__(self, account: Account) -> None:
         self._holding = Holding(account)
-        self._audit_denial = audit_denial  # writes an authentication or permission error to the audit log
         self.batch = ServerBatch()
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
         self.read_response_bytes = self.write_response_bytes = 0
@@ -52,19 +49,18 @@ class ResponseBuffer:
         await self._wakeup.wait()
         self._wakeup.clear()
 
-    def add_read_result(self, read_id: int, pairs: list[bytes], response: Message) -> None:
-        """Add the response to a read. `pairs` are the encoded key-value pairs of a large range, and are not copied."""
-        if not pairs:
+    def add_read_result(self, read_id: int, response: Message | list[bytes]) -> None:
+        """Add the response to a read. The encoded parts of a large range are not copied."""
+        if not isinstance(response, list):
             added = self.batch.reads.add(read_id=read_id)
             getattr(added, "txn" if type(response) is TxnResponse else "range").CopyFrom(response)
             self.read_response_bytes += added.ByteSize()
             return
-        parts = [*pairs, response.SerializeToString()]
-        size = sum(map(len, parts))
+        size = sum(map(len, response))
         prefix = ReadResponse(read_id=read_id).SerializeToString() + field_prefix(
             [ReadResponse.RANGE_FIELD_NUMBER], size
         )
-        self._encoded_ranges += (field_prefix([ServerBatch.READS_FIELD_NUMBER], len(prefix) + size) + prefix, *parts)
+        self._encoded_ranges += (field_prefix([ServerBatch.READS_FIELD_NUMBER], len(prefix) + size) + prefix, *response)
         self.read_response_bytes += size
 
     def add_read_error(self, read_id: int, rejection: Rejection) -> None:
@@ -126,25 +122,13 @@ class ResponseBuffer:
         self.write_response_bytes += size + _RESPONSE_OVERHEAD_BYTES
         response = self.batch.writes.add()
         response.sequence = sequence
-        match result:
-            case PutResponse():
-                response.put.CopyFrom(result)
-            case DeleteRangeResponse():
-                response.delete_range.CopyFrom(result)
-            case TxnResponse():
-                response.txn.CopyFrom(result)
-            case IncrementResponse():
-                response.increment.CopyFrom(result)
-            case LeaseRevokeResponse():
-                response.lease_revoke.CopyFrom(result)
-            case Rejection():
-                self._fill_error(response.error, result)
-            case _:
-                raise AssertionError(f"unexpected result of a client write: {result}")
+        if isinstance(result, Rejection):
+            self._fill_error(response.error, result)
+        else:
+            assert isinstance(result, Message), f"unexpected result of a client write: {result}"
+            getattr(response, _RESPONSE_FIELDS[result.DESCRIPTOR]).CopyFrom(result)
 
     def _fill_error(self, error: Error, rejection: Rejection) -> None:
-        if rejection.message in ACCESS_DENIED_MESSAGES:
-            self._audit_denial(rejection.message)
         error.code = rejection.code
         error.message = rejection.message
         error.session_expired = rejection.session_expired

@@ -6,7 +6,6 @@ backups do not reveal the token, because only its hash is replicated. The sessio
 plain etcd clients have no token and cannot be resumed.
 """
 
-import asyncio
 import hashlib
 import secrets
 from collections import deque
@@ -17,25 +16,21 @@ from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NoLeaderMonitor
 from kvstore.api.errors import ApiError
-from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import RequestMetrics
-from kvstore.api.session.stream import SessionStream
+from kvstore.api.session.stream import SessionPipeline, SessionStream
 
 _TOKEN_BYTES: Final = 16
 
 
-class SessionService(KvService):
+class SessionService(SessionPipeline):
     """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
 
     def __init__(self, backend: Backend, metrics: RequestMetrics | None = None) -> None:
         super().__init__(backend)
         self._metrics = metrics or RequestMetrics()
-        self.leader_monitor = NoLeaderMonitor(backend)
-        self._readers: dict[int, asyncio.Task[None]] = {}
-        """The task that reads each session's newest stream on this node."""
+        self._streams: dict[int, SessionStream] = {}  # the newest of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
 
@@ -45,7 +40,7 @@ class SessionService(KvService):
         """Open or resume a session and serve its requests.
 
         Yields:
-            The response that opens the session, then batches of results, as messages or already encoded.
+            The response that opens the session, then results, as messages or already encoded.
 
         Raises:
             ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
@@ -55,43 +50,39 @@ class SessionService(KvService):
             return
         # Requests are not allowed yet: neither writes (`entries`) nor reads (`reads` and `gets`).
         if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
-            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the first batch of a session stream must contain only open")
+            raise ApiError(
+                Code.INVALID_ARGUMENT, "kvstore: the first message of a session stream must contain only open"
+            )
         if first.open.session:
             await self._authorize_resume(first.open, context)
             session, token = first.open.session, first.open.token
         else:
             token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
             session = await self._open_session(token, context, is_transient=first.open.is_transient)
-        if session in self._readers:
-            self._readers[session].cancel()
-        stream = SessionStream(
-            self._backend, session, self, context, leader_monitor=self.leader_monitor, metrics=self._metrics
+        if session in self._streams:
+            self._streams[session].abandon()
+        stream = self._streams[session] = SessionStream(
+            self._backend, session, self, context, self._metrics, batches=batches
         )
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.listeners.add(stream.reject_unproposed_writes)
         remove_health_listener = self._backend.cannot_apply_listeners.add(stream.on_cannot_apply)
-        reader = self._readers[session] = context.account.spawn(stream.receive(batches))
-        # Wake `stream.responses` when the reader ends, so that the response stream ends or fails too.
-        reader.add_done_callback(lambda _: stream.buffer.wake_sender())
         try:
             yield stream.first_response(token)
-            async for responses in stream.responses(reader):
+            async for responses in stream.responses():
                 yield responses
                 del responses
             if first.open.is_transient:
                 self._finished.append(session)
         finally:
-            reader.cancel()
-            if self._readers.get(session) is reader:
-                del self._readers[session]
+            stream.abandon()
+            if self._streams.get(session) is stream:
+                del self._streams[session]
             remove_leader_listener()
             unsubscribe()
             remove_health_listener()
-            self._backend.detach_session(session, stream.on_results)
-            stream.abandon_writes()
-            await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
-            stream.buffer.take()  # releases its memory
+            await stream.wait_closed()
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:
         """Raise ApiError unless the request proves that its client owns the session."""
@@ -100,8 +91,7 @@ class SessionService(KvService):
         # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
         # command that opened the session, or that still belongs to the old cluster after a restore. Waiting for a read
         # index ensures that this node is up to date and that its cluster has a quorum.
-        with self.leader_monitor.fail_if_leaderless():
-            await self.wait_for_read_index(Context())
+        await self.wait_for_read_index(Context())
         if request.cluster_id:
             self._check_cluster_id(request.cluster_id)
         # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.

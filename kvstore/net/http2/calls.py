@@ -5,6 +5,7 @@ it are discarded. The first event of a call is `UnaryCallReceived` for a complet
 `CallStarted`.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from kvproto.status import Code
@@ -44,14 +45,12 @@ _WINDOW_HEADROOM_BYTES: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls.closed_locally` remembers
 _STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit into one HEADERS frame
 
-LEADER_STREAM_PATHS = frozenset({"/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"})
-"""With etcd's require-leader option, these calls start with their headers: they can fail before any message."""
-
 
 class Calls:
     """The open calls of one connection.
 
     Attributes:
+        starts_early: Returns whether a call gets its `CallStarted` with its headers, and not with its first message.
         streams: The streams, by id.
         last_stream_id: The highest stream id that the client has used.
         events: Events that `ServerConnection.receive` has yet to return.
@@ -60,7 +59,10 @@ class Calls:
         initial_receive_window: A new stream's receive window in bytes, large enough for any permitted message.
     """
 
-    def __init__(self, sender: Sender, *, message_bytes_max: int) -> None:
+    def __init__(
+        self, sender: Sender, *, message_bytes_max: int, starts_early: Callable[[RequestHeaders], bool]
+    ) -> None:
+        self.starts_early = starts_early
         self.streams: dict[int, Stream] = {}
         self.last_stream_id = 0
         self.events: list[Event] = []
@@ -147,7 +149,7 @@ class Calls:
         self._count_buffers(stream)
         if stream.half_closed:
             self._half_close(stream_id, stream)
-        elif headers.path in LEADER_STREAM_PATHS and ("hasleader", "true") in headers.metadata:
+        elif self.starts_early(headers):
             self._emit_started(stream_id, stream)
 
     def on_trailers(self, flags: int, stream_id: int) -> None:

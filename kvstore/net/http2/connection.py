@@ -14,7 +14,7 @@ is bounded instead by the application, which counts `held_bytes` against the cal
 from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple
 
-from kvstore.net.http2.calls import LEADER_STREAM_PATHS, STREAMS_MAX, Calls
+from kvstore.net.http2.calls import STREAMS_MAX, Calls
 from kvstore.net.http2.frames import (
     ACK,
     CONTINUATION,
@@ -41,7 +41,7 @@ from kvstore.net.http2.frames import (
     unpack_frame_header,
     window_update,
 )
-from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader
+from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader, RequestHeaders
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
@@ -65,7 +65,9 @@ class _PartialHeaders(NamedTuple):
 class ServerConnection:
     """The protocol state of one client connection."""
 
-    def __init__(self, *, message_bytes_max: int) -> None:
+    def __init__(
+        self, *, message_bytes_max: int, starts_early: Callable[[RequestHeaders], bool] = lambda _headers: False
+    ) -> None:
         self.has_unread_frames = False
         """Whether `receive` stopped early, and should be called again even without new bytes."""
         self.closed = False
@@ -74,7 +76,7 @@ class ServerConnection:
         self._sender = Sender()
         self.take_output = self._sender.take_output
         self._header_reader = HeaderReader()
-        self.calls = Calls(self._sender, message_bytes_max=message_bytes_max)
+        self.calls = Calls(self._sender, message_bytes_max=message_bytes_max, starts_early=starts_early)
         self._receive_window = _RECEIVE_WINDOW_BYTES
         self._unparsed = b""
         self._received_bytes = 0
@@ -250,7 +252,7 @@ class ServerConnection:
     def _try_cached_headers(self, stream_id: int, block: bytes) -> bool:
         """Open a stream if its header block has been seen before and needs no event, and return whether it has."""
         calls, headers = self.calls, self._header_reader.cache.get(block)
-        if headers is None or headers.path in LEADER_STREAM_PATHS:
+        if headers is None or calls.starts_early(headers):
             return False
         is_client_id = stream_id & 0x80000001 == 1  # odd, and without the reserved bit
         if not is_client_id or stream_id <= calls.last_stream_id or len(calls.streams) >= STREAMS_MAX:

@@ -154,7 +154,7 @@ class Stream:
 
 
 class CallStarted(NamedTuple):
-    """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`, but see `LEADER_STREAM_PATHS`."""
+    """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`, but see `Calls.starts_early`."""
 
     stream_id: int
     headers: RequestHeaders

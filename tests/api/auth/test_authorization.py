@@ -16,6 +16,7 @@ from kvstore.api import ApiError, Caller, Context
 from kvstore.api.auth.audit import AuditLog
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
+from tests.api.helpers import call_group
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
 from tests.state.helpers import get, op, put, txn
 from tests.waiting import WAIT_S, until
@@ -63,10 +64,10 @@ async def test_lagging_node_honours_grants_and_revocations_of_root():
 async def test_batched_calls_are_checked_one_by_one():
     async with secured_node() as node:
         for name, make in (("Put", put), ("Range", get)):
-            handle, requests = node.methods[name].batch_handler.handle, [make(b"a/1"), make(b"b/1"), make(b"a/2")]
+            requests = [make(b"a/1"), make(b"b/1"), make(b"a/2")]
             expected = {"alice": ["ok", DENIED, "ok"], "bob": [DENIED, "ok", DENIED], "": [NO_USER] * 3}
             for user, outcomes in expected.items():
-                responses = await handle(requests, node.context(user))
+                responses = await call_group(node.methods[name], requests, node.context(user))
                 assert [getattr(response, "message", "ok") for response in responses] == outcomes
 
 
@@ -74,18 +75,15 @@ async def test_batched_calls_are_checked_one_by_one():
 async def test_forbidden_gets_of_an_unanswered_batch_are_audited(monkeypatch, ending):
     records = []
     async with secured_node() as node:
-        monkeypatch.setattr(
-            AuditLog, "record", lambda _log, _event, get, **of: records.append((get.key, of["address"]))
-        )
+        monkeypatch.setattr(AuditLog, "record", lambda _log, _event, get, **_: records.append(get.key))
         context = node.context("alice")
-        context.callers = [Caller(f"host:{port}") for port in (1, 2, 3)]
         context.timeout_s = 0.01 if ending == "deadline" else WAIT_S
         node.lose_quorum()
         if ending == "revoked login":
             node.unapplied_entries.append(auth_entry(user_delete={"name": "alice"}))
             node.regain_quorum()
         gets = [get(b"a/1"), get(b"b/1"), get(b"b/2")]
-        batch = asyncio.create_task(node.methods["Range"].batch_handler.handle(gets, context))
+        batch = asyncio.create_task(call_group(node.methods["Range"], gets, context))
         if ending == "hang-up":
             await node.has_blocked_calls.wait()
             batch.cancel()
@@ -93,8 +91,8 @@ async def test_forbidden_gets_of_an_unanswered_batch_are_audited(monkeypatch, en
         else:
             assert all(isinstance(response, ApiError) for response in list(await batch))
 
-    also_denied = [(b"a/1", "host:1")] if ending == "revoked login" else []
-    assert records == [*also_denied, (b"b/1", "host:2"), (b"b/2", "host:3")]
+    also_denied = [b"a/1"] if ending == "revoked login" else []
+    assert records == [*also_denied, b"b/1", b"b/2"]
 
 
 async def test_certificate_identifies_a_user_unless_there_is_a_token():
@@ -177,6 +175,11 @@ async def test_forbidden_write_of_a_session_brings_no_data_into_the_log():
         stream, _ = await open_session(node, "alice")
         await exchange(stream, ClientBatch(entries=[Entry(session=1, sequence=1, put=put(b"b/1", bytes(10_000)))]))
         assert node.proposed[-1].ByteSize() < 20
+
+        node.proposed.clear()
+        first_attempt = ClientBatch(entries=session_put(2, b"b/1").entries, first_new_sequence=2)
+        assert (await exchange(stream, first_attempt)).writes[0].error.message == DENIED
+        assert node.proposed == []
 
 
 async def test_watch_cannot_reach_beyond_its_permission():

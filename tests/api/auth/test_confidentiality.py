@@ -19,6 +19,7 @@ from kvproto.etcd.rpc_pb2 import Permission, RangeRequest, RangeResponse
 from kvstore.api import ApiError
 from tests.api.auth.direct_client import DirectClient
 from tests.api.auth.random_requests import KEYS, RandomRequests, Request, setup_requests
+from tests.api.helpers import call_group
 from tests.api.session.client import SessionClient
 from tests.seeds import seeds
 
@@ -102,10 +103,7 @@ async def send_through_other_apis(
             yield await session.receive()
     finally:
         await session.close()
-    # The batch handler serves several Range calls at once. Each successful result is a serialized response.
-    for result in list(
-        await client.methods["Range"].batch_handler.handle([RangeRequest(key=k) for k in keys], context)
-    ):
+    for result in await call_group(client.methods["Range"], [RangeRequest(key=k) for k in keys], context):
         if isinstance(result, bytes):
             yield RangeResponse.FromString(result)
     if request.method == "Range":

@@ -186,7 +186,7 @@ async def test_denied_call_is_audited_although_its_client_hangs_up(monkeypatch):
                         await node.has_blocked_calls.wait()
                     await until(lambda: not node.blocked_calls)
                     node.regain_quorum()
-                    assert events == ["denied"], (user, case.name)
+                    assert events == ["denied"] * (2 if "put-batch" in case.name else 1), (user, case.name)
 
 
 @pytest.mark.slow

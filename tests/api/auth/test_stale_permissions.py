@@ -89,8 +89,9 @@ async def test_node_catches_up_before_it_denies_and_says_so_if_it_cannot(name, f
         if name not in ANY_USER:
             node.lose_quorum()
             node.change_leadership(has_leader=False)
-            # A plain get is authorized only after its read index, so it fails as a permitted one does.
-            error = "request timed out" if (name, fields) == ("Range", KEY) else "no leader"
+            # A read of keys is authorized only after its read index, so it fails as a permitted one does.
+            is_read = name in ("Range", "RangeStream", "Leader", "Observe", "Txn") and "request_put" not in str(fields)
+            error = "request timed out" if is_read else "no leader"
             assert await node.outcome("nobody", name, **fields) == f"etcdserver: {error}"
             node.regain_quorum()
             node.change_leadership(has_leader=True)

@@ -12,7 +12,8 @@ from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 from kvproto.status import Code
 
-from kvstore.api import BATCH_REQUESTS_MAX, ApiError, Context
+from kvstore.api import ApiError, Context
+from kvstore.api.frontend.unary import GROUP_CALLS_MAX
 from kvstore.callers import Scheduler
 from kvstore.sim.actions import expand_put_batches
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
@@ -85,11 +86,11 @@ async def test_calls_beyond_the_limit_of_a_batch_follow_in_order():
     async with serve() as server, http2_client(server) as client:
         await client.statuses(client.call(get(b"a").SerializeToString(), headers=RANGE_HEADERS))
         idle_bytes = server.frontend.scheduler.held_bytes
-        keys = [b"%d" % number for number in range(2 * BATCH_REQUESTS_MAX + 2)]
+        keys = [b"%d" % number for number in range(2 * GROUP_CALLS_MAX + 2)]
         calls = [client.call(put(key).SerializeToString()) for key in keys]
         assert set(await client.statuses(*calls)) == {Code.OK}
         assert puts_proposed(server) == keys
-        assert max(len(proposal.put_batch.keys) for proposal in server.replica.proposed) == BATCH_REQUESTS_MAX
+        assert max(len(proposal.put_batch.keys) for proposal in server.replica.proposed) == GROUP_CALLS_MAX
         assert server.frontend.scheduler.held_bytes == idle_bytes
 
 
@@ -199,7 +200,7 @@ async def test_disconnect_ends_a_batch(caplog):
             client.send()
             await until(lambda: server.frontend.in_flight == 3)
         await until(lambda: server.frontend.in_flight == 0)
-    await until(lambda: server.replica.blocked_calls == 0)  # the write window waited for the writes until the stop
+    await until(lambda: server.replica.blocked_calls == 0)
     assert caplog.records == []
 
 

@@ -41,11 +41,11 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
     request = get(b"k", b"l", **options)
     async with serve() as server, session_client(fill(server.replica)) as client:
         expected = server.replica.store.range(request)
+        expected.header.CopyFrom(header(revision=9))  # the initial revision 1, plus the eight puts of `fill`
         await client.open()
         client.send(reads=(Read(read_id=300, range=request),))
         assert [(read.read_id, read.range) for read in (await client.receive()).reads] == [(300, expected)]
 
-        expected.header.CopyFrom(header(revision=9))  # the initial revision 1, plus the eight puts of `fill`
         parts = await server.methods["/etcdserverpb.KV/Range"].handler(request, Context())
         assert len(parts) > 2
         assert await server.call("KV/Range", request) == expected

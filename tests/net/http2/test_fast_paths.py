@@ -5,12 +5,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.net.http2 import PREFACE, ServerConnection
-from kvstore.net.http2.calls import LEADER_STREAM_PATHS
 from kvstore.net.http2.frames import CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, SETTINGS, frame
 from tests.net.http2.helpers import MESSAGE_BYTES_MAX, REQUEST_HEADERS, grpc_message, header_block
 
 PUT = header_block()
-LEADER_STREAM = header_block(*(dict(REQUEST_HEADERS) | {":path": min(LEADER_STREAM_PATHS)}).items())
+EARLY_STREAM = header_block(*(dict(REQUEST_HEADERS) | {":path": "/early"}).items())
 MESSAGE = grpc_message(b"request")
 
 # Each frame is for the newest stream, or for one whose id differs by this much.
@@ -19,7 +18,7 @@ headers = st.tuples(
     st.just(HEADERS),
     st.sampled_from([END_HEADERS, END_HEADERS, END_HEADERS, END_HEADERS | END_STREAM, 0]),
     distances,
-    st.sampled_from([PUT, PUT, LEADER_STREAM]),
+    st.sampled_from([PUT, PUT, EARLY_STREAM]),
 )
 data = st.tuples(
     st.just(DATA),
@@ -42,9 +41,12 @@ class GeneralConnection(ServerConnection):
 @settings(max_examples=500)
 @given(st.lists(st.tuples(headers, st.lists(data | data | others, max_size=3)), max_size=4))
 def test_fast_paths_agree_with_the_general_one(calls):
-    fast, general = (kind(message_bytes_max=MESSAGE_BYTES_MAX) for kind in (ServerConnection, GeneralConnection))
+    fast, general = (
+        kind(message_bytes_max=MESSAGE_BYTES_MAX, starts_early=lambda headers: headers.path == "/early")
+        for kind in (ServerConnection, GeneralConnection)
+    )
     sent = [PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, END_HEADERS, 1, PUT)]
-    sent.append(frame(HEADERS, END_HEADERS, 3, LEADER_STREAM))  # now both blocks are cached
+    sent.append(frame(HEADERS, END_HEADERS, 3, EARLY_STREAM))  # now both blocks are cached
     for number, (first, rest) in enumerate(calls):
         sent += [
             frame(kind, flags, 5 + 2 * number + distance, payload) for kind, flags, distance, payload in (first, *rest)

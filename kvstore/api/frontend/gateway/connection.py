@@ -408,7 +408,6 @@ class HttpConnection(asyncio.Protocol):
                     if len(requests) != 1:
                         problem = f"expected one JSON value in the body, got {len(requests)}"
                         raise ApiError(Code.INVALID_ARGUMENT, problem)
-                    context.request_bytes = len(body)
                     response = await self._dispatcher.call_unary(method, requests[0], context)
                     pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
                 except Exception as error:

@@ -1,0 +1,255 @@
+"""Unary gRPC calls that have arrived complete. Each joins a group, whose task decodes them and encodes their answers.
+
+A task, a deadline and a wake-up per call would cost more than a small request. A *group* therefore has the calls with
+equal headers that arrive before its task starts, which may be just one. A call that would hold up the others leaves for
+a group of its own. A cancelled call may still be executed, unless its whole group is cancelled.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Hashable
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from google.protobuf.message import DecodeError
+from kvproto.status import Code
+
+from kvstore.api import ApiError, Caller, Context, Method
+from kvstore.api.frontend.admission import REQUEST_COPIES, Dispatcher, is_flat, malformed, must_wait_to_parse
+from kvstore.api.metrics import Measurement
+from kvstore.api.request import Request
+from kvstore.callers import Account
+from kvstore.net.http2 import RequestHeaders
+
+GROUP_CALLS_MAX: Final = 256
+GROUP_BYTES_MAX: Final = 1 << 20
+CALL_BYTES: Final = 1024
+"""The memory of a call apart from its message. It covers the further copies of a small request."""
+
+
+class _Connection(Protocol):
+    """What a group needs of the `GrpcConnection` on which a call arrived, where these are described."""
+
+    account: Account
+    caller: Caller
+    handlers: "dict[int, asyncio.Task[None] | CallGroup]"
+    call_bytes: int
+
+    def context(self, headers: RequestHeaders) -> Context: ...
+    def finish(self, call: "Call", response: bytes | list[bytes] | ApiError | None) -> bool: ...
+    def count_buffers(self) -> None: ...
+    def flush(self) -> None: ...
+
+
+class Call(Request):
+    """A unary call. Even if it is cancelled, its connection is charged `held_bytes` for as long as a group has it."""
+
+    group: "CallGroup"
+
+    def __init__(self, connection: _Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
+        self.connection = connection
+        self.stream_id = stream_id
+        self.data = data
+        self.held_bytes = held_bytes
+
+    def answer(self, outcome: Any) -> None:
+        """Encode the outcome, unless it is encoded, and send it."""
+        if type(outcome) is not bytes:
+            if isinstance(outcome, ApiError):
+                self.audit(outcome.message)
+            elif type(outcome) is not list:
+                outcome = outcome.SerializeToString()
+        self.group.finish(self, outcome)
+
+    def audit(self, denial: str) -> None:
+        """Record a denial with the address of the call's own connection."""
+        replace(self.group.context, caller=self.connection.caller).audit_denial(denial, self.message)
+
+    def leave_group(self) -> bool:
+        """Move to a group of its own, unless it is in one."""
+        return self.group.separate(self)
+
+
+class CallGroup:
+    """Calls of one method, and the task that serves them.
+
+    Args:
+        key: Until the task starts, `dispatcher.open_groups` has the group under this key.
+    """
+
+    def __init__(
+        self, dispatcher: Dispatcher, method: Method, headers: RequestHeaders, connection: _Connection, key: Hashable
+    ) -> None:
+        self.headers = headers
+        self.context = connection.context(headers)
+        self.is_full = self._is_shared = self._is_alone = self._has_started = False
+        self._dispatcher = dispatcher
+        self._method = method
+        self._key = key
+        self._calls: dict[Call, None] = {}  # those that have not been answered
+        self._awaited_count = 0  # those of them that have not been cancelled
+        self._received_bytes = self._succeeded_count = 0
+        self._unflushed: dict[_Connection, None] = {}
+        self._measurement: Measurement | None = None
+        self._task: asyncio.Task[None] | None = connection.account.spawn(self._run())
+
+    def add(self, call: Call) -> None:
+        """Add a call, before the task starts."""
+        self._calls[call] = None
+        self._awaited_count += 1
+        self._received_bytes += len(call.data)
+        self.is_full = len(self._calls) == GROUP_CALLS_MAX or self._received_bytes >= GROUP_BYTES_MAX
+        call.group = call.connection.handlers[call.stream_id] = self
+
+    def open_to(self, connection: _Connection) -> bool:
+        """Prepare for a call of `connection`, and return whether it may join.
+
+        The calls of several connections run in their caller's shared account, so that none pays for the others' time.
+        """
+        context, caller = self.context, connection.account.caller
+        if self.is_full or self._is_shared or context.account is connection.account:
+            return not self.is_full
+        if not self._dispatcher.identify(context) or context.account.caller is not caller:
+            return False  # the headers do not log in as that caller
+        assert self._task is not None
+        self._task.cancel()
+        context.account = shared = context.account.scheduler.shared_account(caller)
+        context.can_build_response = shared.can_build_response
+        self._task, self._is_shared = shared.spawn(self._run()), True
+        return True
+
+    def cancel_one(self) -> "asyncio.Task[None] | None":
+        """Note that a call was cancelled. If it was the last one, end the task and return it."""
+        self._awaited_count -= 1
+        if self._awaited_count or self._task is None:
+            return None
+        if self._has_started:  # otherwise it ends by itself, unless another call joins
+            self._task.cancel()
+        return self._task
+
+    async def _run(self) -> None:
+        dispatcher, method, context, arrived = self._dispatcher, self._method, self.context, deque(self._calls)
+        dispatcher.open_groups.pop(self._key, None)
+        dispatcher.requests_in_flight += len(arrived)
+        self._has_started, self._is_alone = True, len(arrived) == 1
+        is_admitted = self._is_shared or self._measurement is not None
+        measurement = self._measurement = self._measurement or dispatcher.metrics.measure(
+            method.path, context, len(arrived)
+        )
+        try:
+            if self._awaited_count and not is_admitted:
+                await dispatcher.admit(method, context)
+            while arrived and (calls := await self._decode(arrived)):
+                dispatcher.check_not_stopping(method)
+                if method.group_handler is not None:
+                    await method.group_handler(calls, context)
+                else:
+                    assert method.handler is not None
+                    calls[0].answer(await method.handler(calls[0].message, context))
+        except Exception as error:
+            self._fail(dispatcher.to_api_error(error, method.path))
+        finally:
+            self._task = None  # a reference cycle would keep the task's frames alive
+            for call in list(self._calls):
+                self.finish(call, None)
+            self._flush()  # do not defer this: a disk write may be about to block the event loop
+            if measurement.pending:
+                measurement.end(measurement.pending, Code.CANCELLED)
+
+    async def _decode(self, arrived: deque[Call]) -> list[Call]:
+        """Take and decode the calls for which there is memory, and return those that stay in the group."""
+        method, account = self._method, self.context.account
+        # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
+        plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
+        calls: list[Call] = []
+        size_bytes = 0
+        while arrived:
+            call = arrived.popleft()
+            if call.stream_id not in call.connection.handlers:  # it was cancelled
+                self.finish(call, None)
+                continue
+            if account.scheduler.is_under_pressure and self._must_wait(call):
+                if self._is_shared and self.separate(call):
+                    continue
+                if calls:  # serving them frees memory
+                    arrived.appendleft(call)
+                    break
+                await account.wait_until(account.can_parse_large_request, blocks_input=True)
+            is_plain = len(call.data) <= plain_bytes_max and type(call.data) is bytes
+            if call.message is not None or self._parse(call, is_plain=is_plain):
+                size_bytes += call.size_bytes
+                if (method.group_handler and size_bytes <= GROUP_BYTES_MAX) or not self.separate(call):
+                    calls.append(call)
+            if not is_plain and account.is_slice_over():
+                await asyncio.sleep(0)
+        return calls
+
+    def _must_wait(self, call: Call) -> bool:
+        account = call.connection.account
+        return call.message is None and must_wait_to_parse(self._method, call.data, self.headers.encoding, account)
+
+    def _parse(self, call: Call, *, is_plain: bool) -> bool:
+        """Set the call's message and charge its connection for that, or answer with an error and return False."""
+        connection = call.connection
+        try:
+            if is_plain:
+                call.message, call.size_bytes = self._method.request_class.FromString(call.data), len(call.data)
+                return True
+            call.message, call.size_bytes, parsed_bytes = self._dispatcher.parse(
+                self._method, call.data, self.headers.encoding, connection.account
+            )
+        except (ApiError, DecodeError) as error:
+            self.finish(call, error if isinstance(error, ApiError) else malformed(error))
+            return False
+        parsed_bytes += (REQUEST_COPIES - 1) * call.size_bytes
+        call.held_bytes += parsed_bytes
+        connection.call_bytes += parsed_bytes
+        connection.count_buffers()
+        return True
+
+    def separate(self, call: Call) -> bool:
+        """Move a call to a group of its own, in the account of its connection. Return False if this is that group."""
+        if self._is_alone:
+            return False
+        if call.stream_id not in call.connection.handlers:
+            self.finish(call, None)
+            return True
+        assert self._measurement is not None
+        del self._calls[call]
+        self._awaited_count -= 1
+        self._dispatcher.requests_in_flight -= 1
+        own = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
+        own.context.credential, own.context.user = self.context.credential, self.context.user
+        own._measurement = self._measurement.take_one(own.context)
+        own.add(call)
+        return True
+
+    def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> None:
+        """Release a call, with its encoded response, its error, or None if it was cancelled."""
+        del self._calls[call]
+        self._dispatcher.requests_in_flight -= 1
+        call.data, call.message, call.footprint = b"", None, None  # lists of the group's calls may outlive this one
+        was_awaited = call.connection.finish(call, response)  # which can cancel other calls
+        self._awaited_count -= was_awaited
+        if isinstance(response, ApiError):
+            assert self._measurement is not None
+            self._measurement.end(1, response.code)
+        elif response is not None:
+            if not self._unflushed and self._calls:  # the others may have to wait
+                asyncio.get_running_loop().call_soon(self._flush)
+            self._unflushed[call.connection] = None
+            self._succeeded_count += 1
+
+    def _fail(self, error: ApiError) -> None:
+        for index, call in enumerate(list(self._calls)):
+            if index:  # whatever has raised a denial has audited it once
+                call.audit(error.message)
+            self.finish(call, error)
+
+    def _flush(self) -> None:
+        if self._unflushed:
+            assert self._measurement is not None
+            for connection in self._unflushed:
+                connection.flush()
+            self._measurement.end(self._succeeded_count)
+            self._unflushed, self._succeeded_count = {}, 0

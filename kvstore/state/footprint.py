@@ -1,0 +1,72 @@
+"""What a valid transaction touches, in any of its branches, as far as that is known without looking at stored data.
+
+The node that receives a transaction walks the message once, in `check_txn`. All its later checks ask the footprint.
+"""
+
+from typing import Any, Final
+
+from kvproto.etcd.rpc_pb2 import Compare
+
+from kvstore.state.operations import EXTENSIONS
+from kvstore.state.validation import ParsedTxn
+
+_CHEAP_READS_MAX: Final = 10  # this many values of the largest size fit into a response
+_VALUE: Final = Compare.VALUE  # looking it up on the class is slow
+
+
+class Footprint:
+    """A summary of `txn`.
+
+    Attributes:
+        parts: The comparisons and operations that need a permission, as `permissions.flatten_txn` lists them.
+        leases: Those that it attaches keys to.
+        is_read_only: Whether no branch can write, so that it can bypass the log.
+        is_serializable: Whether it has ranges, and all of them allow stale state. Unlike in etcd, a transaction with
+            only comparisons is linearizable, because the client did not opt out.
+        read_keys: The keys whose values it may read. None if only a dry run can tell its cost, because it has a range
+            of keys, a nested transaction, or more than a few reads.
+    """
+
+    def __init__(self, txn: ParsedTxn) -> None:
+        self.txn = txn
+        self.parts: list[Any] = []
+        self.leases: set[int] = set()
+        self.is_read_only = True
+        self._allows_stale: list[bool] = []  # for each range
+        self._keys: list[bytes] = []
+        self._reads = 0
+        self._is_simple = True
+        self._add(txn)
+        self.is_serializable = bool(self._allows_stale) and all(self._allows_stale)
+        self.read_keys = self._keys if self._is_simple and self._reads <= _CHEAP_READS_MAX else None
+
+    def _add(self, txn: ParsedTxn) -> None:
+        self._reads += len(txn.compares)
+        self.parts += txn.compares
+        for compare in txn.compares:
+            self._is_simple &= not compare.range_end
+            if compare.target == _VALUE:
+                self._keys.append(compare.key)
+        for kind, operation in txn.success + txn.failure:
+            if kind == "request_txn":
+                self._is_simple = False
+                self._add(operation)
+                continue
+            self.is_read_only &= kind == "request_range"
+            if kind in EXTENSIONS:
+                self._reads += 1
+                self.parts.append(EXTENSIONS[kind].access(operation.request))
+                continue
+            self.parts.append(operation)
+            if kind == "request_put":
+                reads_value = operation.prev_kv or operation.ignore_value
+                if operation.lease:
+                    self.leases.add(operation.lease)
+            else:
+                reads_value = kind == "request_range" or operation.prev_kv
+                self._is_simple &= not operation.range_end
+            if kind == "request_range":
+                self._allows_stale.append(operation.serializable)
+            if reads_value:
+                self._reads += 1
+                self._keys.append(operation.key)

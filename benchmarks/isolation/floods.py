@@ -7,6 +7,7 @@ prints the number of bytes or calls. A flood reconnects whenever the server disc
 """
 
 import asyncio
+import itertools
 import json
 import socket
 import ssl
@@ -17,7 +18,7 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
-from kvproto.etcd import election_pb2
+from kvproto.etcd import election_pb2, lock_pb2
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read
 
@@ -147,6 +148,43 @@ class CallFlood:
                     ]
                     repeats = [repeat(channel) for _ in range(self.in_flight)]
                     await asyncio.gather(*streams, *repeats, return_exceptions=True)
+                await asyncio.sleep(_RECONNECT_S)
+
+        return [flood() for _ in range(self.connections)]
+
+
+@dataclass(frozen=True, slots=True)
+class ResetFlood:
+    """Starts `in_flight` Lock calls on each connection as the flooding user, resets them, and starts anew."""
+
+    description: str
+    request: lock_pb2.LockRequest
+    _: KW_ONLY
+    in_flight: int
+    connections: int = 4
+    hold_s: float = 0.05
+
+    def prepare(self, target: Target, count: Callable[[int], None]) -> list[Awaitable[None]]:
+        """Return one endless coroutine per connection."""
+        block, cancel = header_block("/v3lockpb.Lock/Lock", target.login), frames.ErrorCode.CANCEL.to_bytes(4)
+        body = message(self.request.SerializeToString())
+        grant = message(rpc.LeaseGrantRequest(ID=self.request.lease, TTL=600).SerializeToString())
+
+        async def repeat(transport: asyncio.Transport) -> None:
+            stream_ids = itertools.count(3, 2)
+            transport.write(calls(1, header_block("Lease/LeaseGrant", target.login), grant))
+            while not transport.is_closing():
+                wave = [] if transport.get_write_buffer_size() else list(itertools.islice(stream_ids, self.in_flight))
+                transport.write(b"".join(call(n, block, body) for n in wave))
+                count(len(wave))
+                await asyncio.sleep(self.hold_s)
+                transport.write(b"".join(frame(frames.RST_STREAM, 0, n, cancel) for n in wave))
+
+        async def flood() -> None:
+            while True:
+                with suppress(OSError):
+                    transport, _ = await _connect(target.client_port, _Sink, target.tls("h2"))
+                    await repeat(transport)
                 await asyncio.sleep(_RECONNECT_S)
 
         return [flood() for _ in range(self.connections)]
@@ -282,7 +320,7 @@ _RANGE: Final = message(rpc.RangeRequest(key=b"k").SerializeToString())
 _HOT_PUT: Final = rpc.PutRequest(key=PREFIX + b"hot", value=bytes(256))
 _SMALL_PUT: Final = rpc.PutRequest(key=PREFIX + b"small", value=bytes(15_000))
 
-FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
+FLOODS: Final[dict[str, RawFlood | CallFlood | ResetFlood]] = {
     # Without logging in
     "indexed-headers": RawFlood("HPACK references to a header of 4,000 commas", _indexed_commas),
     "tiny-chunks": RawFlood(
@@ -349,7 +387,7 @@ FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
 }
 """The floods of the benchmark, which CI also runs."""
 
-MORE_FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
+MORE_FLOODS: Final[dict[str, RawFlood | CallFlood | ResetFlood]] = {
     "pings": RawFlood("PING frames", lambda _: HANDSHAKE + frame(frames.PING, 0, 0, bytes(8)) * 50_000, connections=8),
     "settings": RawFlood(
         "Changes of the window size with 2,000 open calls",
@@ -444,6 +482,12 @@ MORE_FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
     ),
     "abandoned-campaigns": RawFlood(
         "Waves of campaigns of 1.4 MB, whose client hangs up", _large_campaigns, hold_s=0.1
+    ),
+    "reset-locks": ResetFlood("Lock calls that are reset", lock_pb2.LockRequest(name=PREFIX), in_flight=500),
+    "reset-long-locks": ResetFlood(
+        "Lock calls with a name of 300 kB that are reset",
+        lock_pb2.LockRequest(name=PREFIX + bytes(300_000), lease=7),
+        in_flight=16,
     ),
 }
 """Other floods of the same kinds, which only the tests run."""

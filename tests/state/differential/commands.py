@@ -40,6 +40,7 @@ _CHANCES = {
     "PutRequest.lease": 0.25,
     "lease_if_missing": 0.7,
     "ends_with_keys": 0.5,
+    "is_transient": 0.3,
     "resets_time": 0.1,
     "uptime_ms": 0.1,
     "acknowledged_below": 0.3,
@@ -222,6 +223,8 @@ class Generator:
                 return rng.choice(_NAMES)
             case _, "token_hash":
                 return rng.choice((b"1", b"2", b"3"))
+            case _, "replaces":
+                return max(0, store._sessions.last_id - rng.randrange(3))
             case _, "credential":
                 return self._credential(message.WhichOneof("command"))
             case _, name if name.endswith("revision"):

@@ -28,7 +28,6 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.draft import Draft
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
@@ -41,6 +40,7 @@ from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
 from kvstore.state.results import EncodedTxnResponse
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
 from kvstore.state.validation import Operation, ParsedExtension, ParsedTxn, check_planned_writes
+from kvstore.state.write_set import WriteSet
 
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128
@@ -131,15 +131,15 @@ def plan_txn(
     # A plain put adds only a fixed overhead to the response. Such puts are not charged to `budget`, provided that their
     # response is small enough to be exempt from the limits.
     plan.only_puts = 0 < len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES and _are_plain_puts(operations)
-    draft = None
+    write_set = None
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind in EXTENSIONS:
-            draft = draft or Draft(keyspace, budget)
-            yield _plan_extension(draft, kind, operation)
+            write_set = write_set or WriteSet(keyspace, budget)
+            yield _plan_extension(write_set, kind, operation)
         elif kind == "request_put" and (operation.lease or not plan.only_puts):
             check_key_exists_if_required(keyspace, operation)
-            if draft is None or operation.lease not in draft.leases:
+            if write_set is None or operation.lease not in write_set.leases:
                 check_put_lease(keyspace, operation)
             budget.work += 1
             if budget.work >= STEP_WORK_MIN:
@@ -150,9 +150,9 @@ def plan_txn(
         if kind == "request_range":
             _check_revision(keyspace, operation.revision)
     planned = []
-    if draft and draft.keys:
-        check_planned_writes(operations, draft.keys)
-        planned = [(key, len(value)) for key, (value, _) in draft.puts.items()]
+    if write_set and write_set.keys:
+        check_planned_writes(operations, write_set.keys)
+        planned = [(key, len(value)) for key, (value, _) in write_set.puts.items()]
     if operations:
         yield from budget.charge_operations(operations, planned)
     return plan
@@ -166,14 +166,14 @@ def _are_plain_puts(operations: list[Operation]) -> bool:
     return True
 
 
-def _plan_extension(draft: Draft, kind: str, operation: ParsedExtension) -> int:
+def _plan_extension(write_set: WriteSet, kind: str, operation: ParsedExtension) -> int:
     """Fill in the outcome of `operation`, and return the cost in work units."""
-    keys_before = len(draft.keys)
-    bytes_before = draft.budget.measured_bytes
-    operation.response = EXTENSIONS[kind].plan(draft, operation.request)
-    operation.draft = draft
-    operation.keys = draft.keys[keys_before:]
-    return 1 + len(operation.keys) + (draft.budget.measured_bytes - bytes_before) // BYTES_PER_WORK_UNIT
+    keys_before = len(write_set.keys)
+    bytes_before = write_set.budget.measured_bytes
+    operation.response = EXTENSIONS[kind].plan(write_set, operation.request)
+    operation.write_set = write_set
+    operation.keys = write_set.keys[keys_before:]
+    return 1 + len(operation.keys) + (write_set.budget.measured_bytes - bytes_before) // BYTES_PER_WORK_UNIT
 
 
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
@@ -342,7 +342,7 @@ def _execute(
                 yield from _execute(keyspace, next(nested), add().response_txn, budget, pinned_revision)
                 budget.work += 1
             case _:
-                yield from operation.draft.execute(operation.keys)
+                yield from operation.write_set.execute(operation.keys)
                 getattr(add(), RESPONSE_FIELDS[kind]).CopyFrom(operation.response)
         if budget.work >= STEP_WORK_MIN:
             yield budget.take_work()

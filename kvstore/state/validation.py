@@ -12,7 +12,6 @@ from typing import Any
 from kvproto.command_pb2 import Increment, PutBatch
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
-from kvstore.state.draft import Draft
 from kvstore.state.errors import (
     DuplicateKey,
     InvalidCompare,
@@ -29,6 +28,7 @@ from kvstore.state.errors import (
 from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX, StateLimits
 from kvstore.state.operations import EXTENSIONS
+from kvstore.state.write_set import WriteSet
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
 _SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
@@ -94,7 +94,7 @@ class ParsedExtension:
 
     request: Any
     response: Any = None
-    draft: Draft | None = None
+    write_set: WriteSet | None = None
     keys: Sequence[bytes] = ()
 
 

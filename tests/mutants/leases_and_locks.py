@@ -15,11 +15,11 @@ from kvstore.replica.requests.leases import LeaseManager, Renewals
 from kvstore.replica.requests.stopwatch import Stopwatch
 from kvstore.state import leases
 from kvstore.state.apply import Executor
-from kvstore.state.draft import Draft
 from kvstore.state.leases import LeaseClock, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations import increment
 from kvstore.state.operations.lease_grant import LeaseGrantRules
+from kvstore.state.write_set import WriteSet
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/replica/requests/test_leases.py"
@@ -29,12 +29,12 @@ MUTANTS: Final = (
     # Grants in a transaction
     Mutant(
         "attaches a key to a lease that its transaction has only planned",
-        Edit(Draft.execute, "while self.leases:", "while False:"),
+        Edit(WriteSet.execute, "while self.leases:", "while False:"),
         test="tests/sim/test_leases_and_locks.py::test_lease_that_a_transaction_grants_expires_with_its_key",
     ),
     Mutant(
         "lets a transaction grant one lease twice",
-        Edit(LeaseGrantRules.plan, "request.ID in draft.leases", "False"),
+        Edit(LeaseGrantRules.plan, "request.ID in write_set.leases", "False"),
         test="tests/state/test_leases.py::test_rejected_transaction_grants_no_lease",
     ),
     # The lease clock

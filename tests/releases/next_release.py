@@ -31,9 +31,9 @@ class AppendRules(CountRules):
     def access(self, request):
         return Access(request.key, b"", reads=False, writes=True)
 
-    def plan(self, draft, request):
-        value, *_, lease = draft.keyspace.get(request.key, as_record=False)
-        draft.put(request.key, value + request.value, lease)
+    def plan(self, write_set, request):
+        value, *_, lease = write_set.keyspace.get(request.key, as_record=False)
+        write_set.put(request.key, value + request.value, lease)
         return PutResponse()
 
     def new_rows(self, request):

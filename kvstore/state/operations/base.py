@@ -1,9 +1,9 @@
 """The rules that every extension must state. They have no defaults, so that none can be forgotten.
 
-What an extension writes depends on the stored data. So that a rejection still needs no rollback, it runs on a `Draft`
-while the transaction is planned, and its writes reach the key space when the transaction is executed. It sees the state
-before the transaction, and no other operation may write the same keys. Its request and its response must be small:
-values are written and read with etcd's operations, for which the node reserves memory.
+What an extension writes depends on the stored data. So that a rejection still needs no rollback, it runs on a
+`WriteSet` while the transaction is planned, and its writes reach the key space when the transaction is executed. It
+sees the state before the transaction, and no other operation may write the same keys. Its request and its response must
+be small: values are written and read with etcd's operations, for which the node reserves memory.
 
 All replicas must get the same answers from these rules, also when they replay the log of an earlier release
 (Determinism). The exception is `required_version`, which only the node that receives a request asks.
@@ -14,7 +14,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from kvstore.state.draft import Draft
+from kvstore.state.write_set import WriteSet
 
 RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)
@@ -56,10 +56,10 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
         """Return the permissions that the request needs. A response that reveals stored data counts as a read."""
 
     @abstractmethod
-    def plan(self, draft: Draft, request: RequestT) -> ResponseT:
-        """Write to the draft and return the response, or raise `RequestRejected`.
+    def plan(self, write_set: WriteSet, request: RequestT) -> ResponseT:
+        """Write to the write set and return the response, or raise `RequestRejected`.
 
-        Charge each key that it reads with `draft.budget.charge_access`. The draft charges for its puts.
+        Charge each key that it reads with `write_set.budget.charge_access`. The write set charges for its puts.
         """
 
     @abstractmethod

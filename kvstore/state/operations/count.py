@@ -4,9 +4,9 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
-from kvstore.state.draft import Draft
 from kvstore.state.intervals import interval
 from kvstore.state.operations.base import Access, Extension, NewRow
+from kvstore.state.write_set import WriteSet
 
 
 class CountRules(Extension[RangeRequest, RangeResponse]):
@@ -22,9 +22,9 @@ class CountRules(Extension[RangeRequest, RangeResponse]):
         smallest_key = b"\0"
         return Access(request.key or smallest_key, request.range_end, reads=True, writes=False)
 
-    def plan(self, draft: Draft, request: RangeRequest) -> RangeResponse:
-        draft.budget.charge_access(0)
-        return RangeResponse(count=draft.keyspace.index.count(interval(request.key, request.range_end)))
+    def plan(self, write_set: WriteSet, request: RangeRequest) -> RangeResponse:
+        write_set.budget.charge_access(0)
+        return RangeResponse(count=write_set.keyspace.index.count(interval(request.key, request.range_end)))
 
     def new_rows(self, request: RangeRequest) -> list[NewRow]:
         return []

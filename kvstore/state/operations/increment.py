@@ -10,10 +10,10 @@ from typing import Final
 from kvproto.command_pb2 import Increment, IncrementResponse
 from kvproto.etcd.rpc_pb2 import IncrementOp, IncrementResult
 
-from kvstore.state.draft import Draft
 from kvstore.state.errors import CounterOverflow, KeyNotProvided, NotAnInteger
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.operations.base import Access, Extension, NewRow
+from kvstore.state.write_set import WriteSet
 
 _VALUES: Final = range(-(2**63), 2**63)
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
@@ -33,12 +33,12 @@ class IncrementRules(Extension[IncrementOp, IncrementResult]):
     def access(self, request: IncrementOp | Increment) -> Access:
         return Access(request.key, b"", reads=True, writes=True)  # the response reveals the value
 
-    def plan(self, draft: Draft, request: IncrementOp) -> IncrementResult:
-        value = _read(draft.keyspace, request.key) + request.delta
+    def plan(self, write_set: WriteSet, request: IncrementOp) -> IncrementResult:
+        value = _read(write_set.keyspace, request.key) + request.delta
         if value not in _VALUES:
             raise CounterOverflow
-        header = draft.keyspace.live_header(request.key)
-        draft.put(request.key, b"%d" % value, header.lease if header else 0)
+        header = write_set.keyspace.live_header(request.key)
+        write_set.put(request.key, b"%d" % value, header.lease if header else 0)
         return IncrementResult(value=value)
 
     def new_rows(self, request: IncrementOp) -> list[NewRow]:

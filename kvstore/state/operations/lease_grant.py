@@ -4,9 +4,9 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse
 
-from kvstore.state.draft import Draft
 from kvstore.state.errors import LeaseExists
 from kvstore.state.operations.base import Access, Extension, NewRow
+from kvstore.state.write_set import WriteSet
 
 
 class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
@@ -21,12 +21,12 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
     def access(self, request: LeaseGrantRequest) -> Access:
         return Access(b"", b"", reads=False, writes=False)  # as in etcd, every user may grant a lease
 
-    def plan(self, draft: Draft, request: LeaseGrantRequest) -> LeaseGrantResponse:
-        if request.ID in draft.leases:
+    def plan(self, write_set: WriteSet, request: LeaseGrantRequest) -> LeaseGrantResponse:
+        if request.ID in write_set.leases:
             raise LeaseExists
-        draft.budget.charge_access(0)
-        ttl_s = draft.keyspace.leases.check_grant(request.ID, request.TTL)
-        draft.leases[request.ID] = ttl_s, request.ends_with_keys
+        write_set.budget.charge_access(0)
+        ttl_s = write_set.keyspace.leases.check_grant(request.ID, request.TTL)
+        write_set.leases[request.ID] = ttl_s, request.ends_with_keys
         return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
 
     def new_rows(self, request: LeaseGrantRequest) -> list[NewRow]:

@@ -10,7 +10,7 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 
 @dataclass(slots=True)
-class Draft:
+class WriteSet:
     """Collects writes until the whole transaction is known to succeed.
 
     Attributes:

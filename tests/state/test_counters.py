@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
 from kvstore.state.unlogged import NOTHING_UNLOGGED
-from tests.state.helpers import batch, crash_and_reopen, delete, get, grant, put, run, txn, verify
+from tests.state.helpers import batch, crash_and_reopen, delete, footprint, get, grant, put, run, txn, verify
 
 
 def increment(store, key: bytes, deltas: list[int], lease: dict[str, int] | None = None, **fields: int):
@@ -69,7 +69,7 @@ def test_nospace_blocks_increments(store):
 
 
 @pytest.mark.parametrize("kind", [Permission.READ, Permission.WRITE, Permission.READWRITE])
-@pytest.mark.parametrize("build", [Increment, lambda key: txn(failure=[IncrementOp(key=key)])])
+@pytest.mark.parametrize("build", [Increment, lambda key: footprint(txn(failure=[IncrementOp(key=key)]))])
 def test_increment_needs_both_permissions(kind, build):
     permissions = Permissions([(b"n", b"", kind)])
     assert permissions.allows(build(key=b"n")) == (kind == Permission.READWRITE)

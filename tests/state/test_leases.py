@@ -26,6 +26,7 @@ from tests.state.helpers import (
     crash_and_reopen,
     delete,
     entry,
+    footprint,
     get,
     grant,
     lease_keys,
@@ -227,8 +228,8 @@ def test_count_sees_the_live_keys_before_its_transaction_and_needs_read_permissi
     request = txn(success=[put(b"d")])
     request.success.add(request_count=get(b"a", b"e"))
     assert run(store, request).responses[1].response_count.count == 2
-    assert not Permissions([(b"a", b"e", Permission.WRITE)]).allows(request)
-    assert Permissions([(b"a", b"e", Permission.READWRITE)]).allows(request)
+    assert not Permissions([(b"a", b"e", Permission.WRITE)]).allows(footprint(request))
+    assert Permissions([(b"a", b"e", Permission.READWRITE)]).allows(footprint(request))
 
 
 # Leases that end with their keys

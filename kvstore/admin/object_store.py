@@ -4,11 +4,8 @@ This is the one place that repeats failed requests to object storage.
 """
 
 import errno
-import io
-import os
 import random
 import re
-import secrets
 import shutil
 import sys
 import time
@@ -24,10 +21,9 @@ from urllib.parse import unquote
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
-from kvstore.acceptor_log.directory import sync_directory
 from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirectory
 from kvstore.admin.s3 import Bucket
-from kvstore.system import platform
 from kvstore.system.safe_paths import resolve_directory
 
 T = TypeVar("T")
@@ -43,7 +39,6 @@ _WARNING_INTERVAL_S: Final = 10.0
 _REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, NotImplementedError, ImportError)
 _REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
 _REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
-_TAG_KEYS: Final = ("mtime", "ETag", "etag")  # each library has some of them
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
 
 
@@ -92,13 +87,14 @@ class Location:
         self._warned_at = -inf
         self._progress = progress
         try:
-            self._files, self._root = fsspec.url_to_fs(self._url, use_listings_cache=False)
-            self._bucket = Bucket(self._url) if self._url.startswith(("s3://", "s3a://")) else None
+            file_system, self._root = fsspec.url_to_fs(self._url, use_listings_cache=False)
+            self._directory = _open_directory(self._url, file_system, self._root)
         except Exception as error:  # some libraries connect here
             remedy = "; for S3, install paxos-kvstore[s3]" if isinstance(error, ImportError) else ""
             raise AdminError(f"cannot use {self.url}: {self._explain(error)}{remedy}") from None
-        self._is_private_directory = is_private and isinstance(self._files, LocalFileSystem)
-        if is_private and _wraps_local_files(self._files):
+        self._is_on_disk = isinstance(self._directory, LocalDirectory)
+        self._is_private_directory = is_private and self._is_on_disk
+        if is_private and _wraps_local_files(file_system):
             raise AdminError(f"cannot use {self.url}: give a local directory by its path, not through another protocol")
         self._check_directory()
 
@@ -110,29 +106,10 @@ class Location:
         """List the files whose names sort after `after`. A missing directory has none."""
         versions = {}
         with self._errors(""), suppress(FileNotFoundError):
-            if self._bucket is None:
-                listed = self._retry("", self._list)
-            else:
-                listed = self._bucket.objects(partial(self._retry, ""), after=after)
-            for name, size_bytes, tag in listed:
-                if name > after:
-                    versions[name] = Version(size_bytes, tag)
-                    self._progress("listing files", len(versions), None)
+            for name, size_bytes, tag in self._directory.files(partial(self._retry, ""), after=after):
+                versions[name] = Version(size_bytes, tag)
+                self._progress("listing files", len(versions), None)
         return versions
-
-    def _list(self) -> Iterator[tuple[str, int, str]]:
-        found = []
-        if isinstance(self._files, LocalFileSystem):  # older versions give up if a file vanishes meanwhile
-            for path in self._files.ls(self._root, detail=False):
-                with suppress(FileNotFoundError):
-                    found.append(self._files.info(path))
-        else:
-            found = self._files.ls(self._root, detail=True)
-        return (
-            (info["name"].rpartition("/")[2], info["size"], " ".join(str(info.get(key)) for key in _TAG_KEYS))
-            for info in found
-            if info["type"] == "file"
-        )
 
     def describe(self, name: str) -> str:
         """Return the URL of a file, for messages."""
@@ -141,19 +118,13 @@ class Location:
     def is_directory(self) -> bool:
         """Return whether the URL names a directory, or a prefix of objects."""
         with self._errors(""), suppress(FileNotFoundError):
-            if self._bucket is not None:
-                return any(self._bucket.objects(partial(self._retry, ""), page_size=1))
-            # fsspec's `isdir` would answer False for a storage that is unreachable.
-            return bool(self._retry("", partial(self._files.info, self._root))["type"] == "directory")
+            return self._directory.exists(partial(self._retry, ""))
         return False
 
     def read(self, name: str) -> bytes | None:
         """Return the contents of a small file, or None if it is missing."""
         with self._errors(name), suppress(FileNotFoundError):
-            if self._bucket is None:
-                return bytes(self._retry(name, partial(self._files.cat_file, f"{self._root}/{name}")))
-            self._bucket.download(partial(self._retry, name), name, content := io.BytesIO(), lambda *_: None)
-            return content.getvalue()
+            return self._directory.read(partial(self._retry, name), name)
         return None
 
     @contextmanager
@@ -167,51 +138,26 @@ class Location:
         with _temporary_copy(self.describe(name)) as copy:
             path = None
             with self._errors(name, copy=copy), suppress(FileNotFoundError):
-                path = self._fetch(name, copy)
+                progress = partial(self._progress, "downloading a backup")
+                path = self._directory.fetch(partial(self._retry, name), name, copy, progress)
             if path is None:
                 raise UnusableBackup(f"{self.describe(name)} does not exist")
             yield path
 
-    def _fetch(self, name: str, copy: Path) -> Path:
-        if is_local(self._url):
-            (path := Path(self._root, name)).open("rb").close()
-            return path
-        progress = partial(self._progress, "downloading a backup")
-        if self._bucket is None:
-            get = partial(self._files.get_file, f"{self._root}/{name}", str(copy))
-            self._retry(name, lambda: get(callback=_Callback(progress)))
-        else:
-            with copy.open("xb") as file:
-                self._bucket.download(partial(self._retry, name), name, file, progress)
-        return copy
-
     def write(self, name: str, content: bytes | Path) -> None:
         """Create or replace a file. Pass a large one as a path."""
-        path, retry = f"{self._root}/{name}", partial(self._retry, name)
         progress = partial(self._progress, "uploading a backup")
         with self._errors(name):
-            if isinstance(self._files, LocalFileSystem):
-                _write_local(Path(path), content)
-            elif self._bucket is not None:
-                with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as file:
-                    self._bucket.upload(retry, name, file, progress)
-            elif isinstance(content, bytes):
-                retry(partial(self._files.pipe_file, path, content))
-            else:
-                retry(lambda: self._files.put_file(str(content), path, callback=_Callback(progress)))
+            self._directory.write(partial(self._retry, name), name, content, progress)
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
         with self._errors(name), suppress(FileNotFoundError):
-            if self._bucket is None:
-                self._retry(name, partial(self._files.rm_file, f"{self._root}/{name}"))
-            else:
-                self._bucket.delete(partial(self._retry, name), name)
+            self._directory.delete(partial(self._retry, name), name)
 
     def unfinished_files(self) -> list[str]:
         """List what interrupted writes have left behind. In object storage, they leave no file."""
-        is_on_disk = isinstance(self._files, LocalFileSystem)
-        return [name for name in self.versions() if name.endswith(".part")] if is_on_disk else []
+        return [name for name in self.versions() if name.endswith(".part")] if self._is_on_disk else []
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
         give_up_at, wait_s = inf, _RETRY_MIN_S
@@ -230,7 +176,7 @@ class Location:
             wait_s = min(2 * wait_s, _RETRY_MAX_S)
 
     def _is_refusal(self, error: Exception) -> bool:
-        if isinstance(self._files, LocalFileSystem) or isinstance(error, _REFUSALS):
+        if self._is_on_disk or isinstance(error, _REFUSALS):
             return True
         names = {type(error).__name__, type(error.__context__).__name__}
         return getattr(error, "errno", None) in _REFUSAL_ERRNOS or not names.isdisjoint(_REFUSAL_NAMES)
@@ -259,13 +205,12 @@ class Location:
         return re.sub(r"[^\W_]+", lambda word: "***" if word[0].lower() in words else word[0], text)
 
 
-class _Callback(fsspec.Callback):  # type: ignore[misc]
-    def __init__(self, progress: Callable[[int, int | None], None]) -> None:
-        super().__init__()
-        self._progress = progress
-
-    def call(self, *_arguments: object, **_keywords: object) -> None:
-        self._progress(self.value, self.size)
+def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str) -> Directory:
+    if url.startswith(("s3://", "s3a://")):
+        return Bucket(url)
+    if isinstance(file_system, LocalFileSystem):
+        return LocalDirectory(file_system, root)
+    return FsspecDirectory(file_system, root)
 
 
 def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
@@ -276,24 +221,6 @@ def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
 def hide_secrets(url: str) -> str:
     """Return a URL or path for messages, without a password or a query, which may be a signature."""
     return url if is_local(url) else _SECRET.sub("***", url)
-
-
-def _write_local(path: Path, content: bytes | Path) -> None:
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
-    try:
-        with open(part, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            if isinstance(content, bytes):
-                file.write(content)
-            else:
-                with content.open("rb") as source:
-                    shutil.copyfileobj(source, file)
-            file.flush()
-            platform.fsync(file.fileno())
-        part.replace(path)
-    finally:
-        part.unlink(missing_ok=True)
-    sync_directory(path.parent)
 
 
 def is_local(target: str) -> bool:

@@ -5,18 +5,21 @@ silently in three nested loops, can wait for ever on an upload, and start a larg
 Here each request has a timeout, and the caller decides how to repeat it.
 """
 
+import io
 import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import ceil
-from typing import Any, BinaryIO, Final, Protocol, TypeVar
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeVar
 
 import fsspec
 from fsspec.asyn import sync
 
 from kvstore.admin.background import CONCURRENCY
+from kvstore.admin.file_systems import Retry, Transferred
 
 T = TypeVar("T")
 
@@ -30,15 +33,8 @@ _CHUNK_BYTES: Final = 1 << 20
 _ABORT_TIMEOUT_S: Final = 1.0
 
 
-class Retry(Protocol):
-    """Calls `attempt` until it succeeds, or raises its error."""
-
-    def __call__(self, attempt: Callable[[], T], /) -> T:
-        """Return the result of the attempt that succeeded."""
-
-
 class Bucket:
-    """The bucket of an `s3://` URL, whose path is the *prefix*. Methods raise the errors of s3fs and botocore."""
+    """The `Directory` of an `s3://` URL, whose path is the *prefix*."""
 
     def __init__(self, url: str) -> None:
         config = fsspec.config.conf.get("s3", {}).get("config_kwargs", {}) | {
@@ -54,7 +50,7 @@ class Bucket:
         self._prefix = f"{path}/" if path else ""
         self._took_s: dict[int, float] = {}  # by the magnitude of the request's size
 
-    def objects(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
+    def files(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
         """Yield the name, size and ETag of each object directly below the prefix, by name."""
         position = {"StartAfter": self._prefix + after} if after else {}
 
@@ -67,12 +63,29 @@ class Bucket:
         while True:
             page = retry(read_page)
             for each in page.get("Contents", ()):
-                yield each["Key"].removeprefix(self._prefix), each["Size"], each.get("ETag", "")
+                if (name := each["Key"].removeprefix(self._prefix)) > after:  # a folder's marker has no name
+                    yield name, each["Size"], each.get("ETag", "")
             if not page["IsTruncated"]:
                 return
             position = {"ContinuationToken": page["NextContinuationToken"]}
 
-    def download(self, retry: Retry, name: str, file: BinaryIO, progress: Callable[[int, int], None]) -> None:
+    def exists(self, retry: Retry) -> bool:
+        """Return whether any object is directly below the prefix."""
+        return any(self.files(retry, page_size=1))
+
+    def read(self, retry: Retry, name: str) -> bytes:
+        """Download an object into memory, normally with one request."""
+        content = io.BytesIO()
+        self._download(retry, name, content, lambda *_: None)
+        return content.getvalue()
+
+    def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
+        """Download an object to a new file."""
+        with copy.open("xb") as file:
+            self._download(retry, name, file, progress)
+        return copy
+
+    def _download(self, retry: Retry, name: str, file: BinaryIO, progress: Transferred) -> None:
         """Copy an object to an empty file. After a failure, continue with the first byte that is missing."""
         first: dict[str, Any] = {}  # the response with which the file begins
 
@@ -102,9 +115,12 @@ class Bucket:
         while not retry(read_rest):
             pass
 
-    def upload(self, retry: Retry, name: str, file: BinaryIO, progress: Callable[[int, int], None]) -> None:
+    def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
         """Create or replace an object, holding one part in memory. After a failure, only that part is sent again."""
+        with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as file:
+            self._upload(retry, name, file, progress)
 
+    def _upload(self, retry: Retry, name: str, file: BinaryIO, progress: Transferred) -> None:
         def call(method: str, **arguments: Any) -> Any:
             return retry(partial(self._call, method, Key=self._prefix + name, **arguments))
 

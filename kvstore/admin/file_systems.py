@@ -1,0 +1,139 @@
+"""The interface of a place for backups, and its implementations for fsspec and local directories. S3 has its own."""
+
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+import fsspec
+
+from kvstore.acceptor_log.directory import sync_directory
+from kvstore.system import platform
+
+T = TypeVar("T")
+
+Transferred: TypeAlias = Callable[[int, int | None], None]
+"""Receives the bytes that have been transferred, and the total if it is known."""
+
+_TAG_KEYS: Final = ("mtime", "ETag", "etag")  # each library has some of them
+
+
+class Retry(Protocol):
+    """Calls `attempt` until it succeeds, or raises its error."""
+
+    def __call__(self, attempt: Callable[[], T], /) -> T:
+        """Return the result of the attempt that succeeded."""
+
+
+class Directory(Protocol):
+    """Files under one path or URL. Methods raise their library's errors, and FileNotFoundError for what is missing."""
+
+    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, int, str]]:
+        """Yield the name, the size and a tag of the contents of each file whose name sorts after `after`."""
+
+    def exists(self, retry: Retry) -> bool:
+        """Return whether this is a directory, or a prefix of objects."""
+
+    def read(self, retry: Retry, name: str) -> bytes:
+        """Return the contents of a small file."""
+
+    def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
+        """Return a local path with a file's contents: its own, or else `copy`."""
+
+    def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
+        """Create or replace a file, which appears only when it is complete and durable."""
+
+    def delete(self, retry: Retry, name: str) -> None:
+        """Delete a file."""
+
+
+class FsspecDirectory:
+    """A `Directory` in any file system that fsspec knows."""
+
+    def __init__(self, file_system: fsspec.AbstractFileSystem, root: str) -> None:
+        self._file_system = file_system
+        self._root = root
+
+    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, int, str]]:
+        """List the whole directory, since fsspec cannot start after a name."""
+        for info in retry(self._list):
+            name = info["name"].rpartition("/")[2]
+            if info["type"] == "file" and name > after:
+                yield name, info["size"], " ".join(str(info.get(key)) for key in _TAG_KEYS)
+
+    def _list(self) -> list[dict[str, Any]]:
+        return list(self._file_system.ls(self._root, detail=True))
+
+    def exists(self, retry: Retry) -> bool:
+        """Ask for the type, since fsspec's `isdir` would answer False for a storage that is unreachable."""
+        return bool(retry(partial(self._file_system.info, self._root))["type"] == "directory")
+
+    def read(self, retry: Retry, name: str) -> bytes:
+        """Download a file into memory."""
+        return bytes(retry(partial(self._file_system.cat_file, f"{self._root}/{name}")))
+
+    def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
+        """Download a file. A failure starts it again."""
+        retry(lambda: self._file_system.get_file(f"{self._root}/{name}", str(copy), callback=_Callback(progress)))
+        return copy
+
+    def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
+        """Upload a file. A failure starts it again."""
+        path = f"{self._root}/{name}"
+        if isinstance(content, bytes):
+            retry(partial(self._file_system.pipe_file, path, content))
+        else:
+            retry(lambda: self._file_system.put_file(str(content), path, callback=_Callback(progress)))
+
+    def delete(self, retry: Retry, name: str) -> None:
+        """Delete a file."""
+        retry(partial(self._file_system.rm_file, f"{self._root}/{name}"))
+
+
+class LocalDirectory(FsspecDirectory):
+    """A `Directory` on this machine."""
+
+    def _list(self) -> list[dict[str, Any]]:
+        found = []
+        for path in self._file_system.ls(self._root, detail=False):
+            with suppress(FileNotFoundError):  # older versions of fsspec give up if a file vanishes meanwhile
+                found.append(self._file_system.info(path))
+        return found
+
+    def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:  # noqa: ARG002
+        """Check that the file is readable. It needs no copy."""
+        path = Path(self._root, name)
+        path.open("rb").close()
+        return path
+
+    def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:  # noqa: ARG002
+        """Write a private `.part` file, sync it and rename it, none of which fsspec does."""
+        path = Path(self._root, name)
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
+        try:
+            with open(part, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+                if isinstance(content, bytes):
+                    file.write(content)
+                else:
+                    with content.open("rb") as source:
+                        shutil.copyfileobj(source, file)
+                file.flush()
+                platform.fsync(file.fileno())
+            part.replace(path)
+        finally:
+            part.unlink(missing_ok=True)
+        sync_directory(path.parent)
+
+
+class _Callback(fsspec.Callback):  # type: ignore[misc]
+    def __init__(self, progress: Transferred) -> None:
+        super().__init__()
+        self._progress = progress
+
+    def call(self, *_arguments: object, **_keywords: object) -> None:
+        self._progress(self.value, self.size)

@@ -96,8 +96,8 @@ def test_every_spelling_leads_to_the_right_cluster(follow, layout: str, size: in
         for name, arguments in spellings(members, node).items():
             configs = follow(arguments, own=own)
             right = [config for config in configs if (config.node_id, members_of(config)) == (node, members)]
-            if size == 1 and not (name.startswith(("numbered", "from 0")) or "{id}" in name):
-                assert not right, f"{name}: only its id says that a node is meant to run alone"
+            if size == 1 and not name.startswith("numbered"):
+                assert not right, f"{name}: only a valid list says that a node is meant to run alone"
                 continue
             if layout == "irregular" and size < 5 and "others" in name and not right:
                 continue  # any two ports look like a pattern; the remedy states its guess as a condition

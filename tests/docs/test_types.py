@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import re
 import subprocess
 import sys
 import sysconfig
@@ -38,10 +39,17 @@ def python(tmp_path_factory) -> Path:
 
 @pytest.fixture
 def programs(tmp_path) -> list[Path]:
-    """Write one program per page, and the application that asserts types."""
+    """Write one program per page, the files that the pages name, and the application that asserts types."""
     for page in PAGES:
-        blocks = [code for language, code in page.blocks if language == "python"]
-        if blocks and page.path.parent.name != "internals":
+        blocks = []
+        for language, code in page.blocks:
+            if language != "python" or page.path.parent.name == "internals":
+                continue
+            if named := re.match(r"# (\w+\.py)\n", code):
+                (tmp_path / named[1]).write_text(code)
+            else:
+                blocks.append(code)
+        if blocks:
             (tmp_path / f"page_{page.path.stem.replace('-', '_')}.py").write_text("\n".join(blocks))
     (tmp_path / "application.py").write_text(Path(__file__).with_name("typed_application.py").read_text())
     assert (tmp_path / "page_locks.py").exists()

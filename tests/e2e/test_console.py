@@ -1,9 +1,14 @@
 """The web console in Chromium, against real nodes."""
 
+import os
+import random
 import re
+import subprocess
+import sys
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import pytest
 from kvclient import Client, Put, __version__
@@ -184,11 +189,62 @@ def test_history_and_live_changes(page, client):
     expect(page.locator(".version").first).to_contain_text(format_time(latest.time))
     client.delete("key")
     expect(page.locator("#changes .badge")).to_have_text(["delete", "put"])
-    expect(page.locator("#history")).to_contain_text("does not exist")
-    page.locator("#changes a").first.click()
+    expect(page.locator(".version").first).to_contain_text("Deleted")
     click(page, "Older versions")
-    expect(page.locator("pre")).to_have_text(list("32"))
+    expect(page.locator("pre")).to_have_text(list("432"))
     expect(page.locator("#history")).to_contain_text("compacted")
+
+
+def test_list_shows_the_beginning_of_each_value(page, client):
+    client.put_many({"a": "1", "b": "x" * 1_000_000, "c": "one:\n  two", "d": MARKUP})
+    visit(page, client, "keys")
+    values = page.locator("#keys td:nth-child(2)")
+    expect(values).to_have_text(["1", re.compile(r"^x{10,99}…$"), "one: two", re.compile(r"^<img")])
+    client.put("a", "2")
+    expect(values.first).to_have_text("2")
+
+
+def test_version_is_compared_with_the_one_before(page, client):
+    before = "".join(f"setting{number}: on\n" for number in range(5000))  # longer than what is shown of a value
+    client.put("key", before)
+    client.put("key", before.replace("4000: on", "4000: off").replace("setting4500: on\n", ""))
+    visit(page, client, "keys?key=key")
+    page.get_by_text("Compare with version 1").click()
+    expect(page.locator("del")).to_have_text(["-setting4000: on", "-setting4500: on"])
+    expect(page.locator("ins")).to_have_text(["+setting4000: off"])
+    assert page.locator(".diff > *").count() < 20
+
+    rng = random.Random(1)
+    pairs = [["\n".join(rng.choices(["a", "b", ""], k=rng.randint(1, 6))) for _ in range(2)] for _ in range(300)]
+    diffs = page.evaluate("pairs => import('./diff.js').then(diff => pairs.map(p => diff.diffLines(...p)))", pairs)
+    whole = [(pair, lines) for pair, lines in zip(pairs, diffs, strict=True) if None not in lines]
+    assert len(whole) > 200
+    for pair, lines in whole:
+        assert ["\n".join(line[1:] for line in lines if line[0] != other) for other in "+-"] == pair
+
+
+@pytest.mark.parametrize("key", [b"app/limit", "-é'; $(false) `false` !! \\x41\n\"".encode() + b"\xffa"])
+def test_deleted_key_is_found_and_restored_by_the_copied_command(page, client, key):
+    client.put(key, "good")
+    client.maintenance.compact(client.put("other", "").revision)
+    client.delete(key)
+    client.put(key, "bad")
+    client.delete(key)
+    visit(page, client, "keys?key=never")
+    expect(page.locator("#history")).to_contain_text("does not exist")
+    click(page, "Deleted keys")
+    expect(page.locator("#keys")).to_contain_text("Deleted in revision")
+    page.locator("#keys td a").click()
+    expect(page.locator(".version")).to_contain_text(["Deleted", "bad"])
+    click(page, "Look further back")
+    expect(page.locator(".version")).to_contain_text(["Deleted", "good"])
+
+    page.get_by_role("button", name="Copy").click()
+    page.get_by_label("Key prefix").press("ControlOrMeta+v")
+    command = page.get_by_label("Key prefix").input_value().replace("rollback", "rollback --yes")
+    environment = {"KV_ENDPOINTS": client.endpoints[0], "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+    subprocess.run(["bash", "-c", command], env=environment, check=True)
+    assert client.get(key).value == b"good"
 
 
 @pytest.mark.parametrize("count", [5000, pytest.param(200_000, marks=pytest.mark.release("scale"))])

@@ -4,6 +4,7 @@
 // does. 64-bit integers stay decimal strings or become BigInts. The server omits fields whose value is zero.
 
 const TIMEOUT_MS = 15_000;
+const REPLAY_BYTES_PER_S = 512 << 10;
 
 /** Sorts after every byte string. As the end of a range, it means "no upper bound". */
 export const END = "\u0100";
@@ -44,6 +45,11 @@ export async function range(keyRange, options, signal) {
   return { pairs: (response.kvs ?? []).map(decodePair), count: Number(response.count ?? 0), more: response.more };
 }
 
+/** Return the pair of one key, or undefined. */
+export async function readKey(key, options, signal) {
+  return (await range([key, ""], options, signal)).pairs[0];
+}
+
 /** Return the time and the author of a pair's last change, as far as they are known. */
 export async function stampOf({ key, mod_revision }, signal) {
   const request = { changes: [{ key: btoa(key), revision: mod_revision }], serializable: true };
@@ -53,7 +59,30 @@ export async function stampOf({ key, mod_revision }, signal) {
 
 /** Yield the events of each watch response. Throws `TooLarge` if they exceed `bytesPerSecondMax`. */
 export async function* watch(ranges, bytesPerSecondMax, signal) {
-  const response = await post("watch", ranges.map(keyRange => ({ create_request: encodeRange(keyRange) })), signal);
+  const requests = ranges.map(keyRange => ({ create_request: encodeRange(keyRange) }));
+  for await (const { events } of watchResponses(requests, bytesPerSecondMax, signal)) yield events;
+}
+
+/**
+ * Yield the retained deletions in a range, oldest first. No read shows them, so a watch replays the history.
+ * Throws `TooLarge` if there are very many.
+ */
+export async function* deletions(keyRange, signal, start_revision = 1) {
+  const create_request = { ...encodeRange(keyRange), start_revision, filters: ["NOPUT"] };
+  const requests = [{ create_request }, { progress_request: {} }]; // answered when the watch has caught up
+  try {
+    for await (const { created, events } of watchResponses(requests, REPLAY_BYTES_PER_S, signal)) {
+      if (!created && events.length === 0) return;
+      yield* events;
+    }
+  } catch (error) {
+    if (!error.cause?.compact_revision) throw error;
+    yield* deletions(keyRange, signal, error.cause.compact_revision);
+  }
+}
+
+async function* watchResponses(requests, bytesPerSecondMax, signal) {
+  const response = await post("watch", requests, signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let partialLine = "", bytes = 0, since = performance.now();
   try {
@@ -63,8 +92,10 @@ export async function* watch(ranges, bytesPerSecondMax, signal) {
       partialLine = lines.pop();
       for (const line of lines) {
         const { result, error } = JSON.parse(line);
-        if (error || result.canceled) throw new Error(error?.message ?? result.cancel_reason ?? "watch canceled");
-        yield (result.events ?? []).map(event => ({ ...decodePair(event.kv), isDelete: event.type === "DELETE" }));
+        if (error) throw new Error(error.message);
+        if (result.canceled) throw new Error(result.cancel_reason ?? "watch canceled", { cause: result });
+        const events = (result.events ?? []).map(({ kv, type }) => ({ ...decodePair(kv), isDelete: type === "DELETE" }));
+        yield { created: result.created, events };
       }
       bytes += chunk.value.length;
       // Let a response of up to 4 MiB finish, so that a busy prefix still shows some changes.

@@ -4,33 +4,31 @@
 // The size of each response is bounded, however many keys exist.
 // Keys that share a prefix up to the next "/" are shown as one folder.
 
-import { TooLarge, intersect, poll, prefixEnd, range, sleep, stampOf, watch } from "./api.js";
-import {
-  badge, byId, code, element, errorNote, escapeBytes, formatInteger, formatSize, hex, link, muted, note, render, table,
-  toByteArray,
-} from "./view.js";
+import { TooLarge, deletions, intersect, poll, prefixEnd, range, readKey, sleep, watch } from "./api.js";
+import { followHistory } from "./history.js";
+import { badge, byId, code, element, errorNote, formatInteger, link, muted, note, render, table } from "./view.js";
 
 const PAGE_ROWS = 25;
-const VERSIONS_MAX = 5;
-const HISTORY_BYTES_MAX = 1 << 20;
-const PREVIEW_BYTES = 16 << 10;
 const CHANGES_MAX = 20;
-const CHANGE_PREVIEW_BYTES = 24;
+const PREVIEW_BYTES = 32;
 const WATCH_BYTES_PER_S = 64 << 10; // limited because encoding events as JSON is expensive for the server
 const REFRESH_MS = 2000;
 const CHANGES_RENDER_MS = 300;
 
 let recent = {}; // the recent changes, which are kept while the prefix stays the same
+let previews = new Map(); // by key: the revision and the beginning of each value on the page
 
 /**
  * Show the page until `signal` aborts. `view` holds the URL's parameters: the `prefix` to list, the key `from` which
- * the list starts, the selected `key`, and the `revision` at which to show that key.
+ * the list starts, the selected `key`, and the `revision` at which to show that key. With `deleted`, the list is of
+ * deleted keys.
  */
 export function openKeys(view, readable, signal) {
   const ranges = intersect(readable, view.prefix, prefixEnd(view.prefix));
   const showError = id => error => render(id, errorNote(error.message));
   renderBreadcrumbs(view.prefix);
-  poll(REFRESH_MS, signal, () => refreshList(view, ranges, signal), showError("keys"));
+  if (view.deleted) showDeleted(view, ranges, signal);
+  else poll(REFRESH_MS, signal, () => refreshList(view, ranges, signal), showError("keys"));
 
   render("history", note(view.key ? "Loading…" : "Select a key to see its value and earlier versions."));
   if (view.key) followHistory(view, signal);
@@ -53,20 +51,36 @@ async function refreshList(view, ranges, signal) {
   let count = 0;
   for (const keyRange of ranges) count += (await range(keyRange, { count_only: true }, signal)).count;
   const entries = await listEntries(prefix, from, ranges, signal);
+  render("key-count", formatInteger(count));
+  previews = new Map(entries.map(({ key }) => [key, previews.get(key)]));
+  renderList(view, ranges, entries);
+  // Values can be large, so each is fetched by itself, and only after a change.
+  for (const { key, isFolder, mod_revision } of entries.slice(0, PAGE_ROWS)) {
+    if (isFolder || previews.get(key)?.mod_revision === mod_revision) continue;
+    const pair = await readKey(key, {}, signal);
+    if (pair) previews.set(key, { mod_revision, node: preview(pair.value) });
+    renderList(view, ranges, entries);
+  }
+}
+
+const preview = value => code(value.replace(/\r?\n[\t\n\r ]*/g, " "), PREVIEW_BYTES);
+
+function renderList(view, ranges, entries) {
+  const { prefix, from = "" } = view;
   const rows = entries.slice(0, PAGE_ROWS).map(({ key, isFolder, version, mod_revision }) => {
     const name = code(key.slice(prefix.lastIndexOf("/") + 1) || key);
-    if (isFolder) return [link("keys", { prefix: key }, name), muted("folder"), ""];
+    if (isFolder) return [link("keys", { prefix: key }, name), muted("folder"), "", ""];
     const anchor = link("keys", { prefix, from, key }, name);
     if (key === view.key) anchor.ariaCurrent = "true";
-    return [anchor, version, mod_revision];
+    return [anchor, previews.get(key)?.node.cloneNode(true), version, mod_revision];
   });
   const empty = ranges.length ? "No keys have this prefix." : "You may not read any keys with this prefix.";
-  render("key-count", formatInteger(count));
   render("keys",
-    rows.length ? table(["Key", "Version", "Revision"], rows) : note(empty),
+    rows.length ? table(["Key", "Value", "Version", "Revision"], rows) : note(empty),
     element("p", { class: "row" },
       from !== "" && link("keys", { prefix }, "First page"),
-      entries.length > PAGE_ROWS && link("keys", { prefix, from: entries[PAGE_ROWS].key }, "Next page")));
+      entries.length > PAGE_ROWS && link("keys", { prefix, from: entries[PAGE_ROWS].key }, "Next page"),
+      ranges.length > 0 && link("keys", { prefix, deleted: "yes" }, "Deleted keys")));
 }
 
 /** Return a page of keys and folders that starts at `from`, and the first entry of the next page if there is one. */
@@ -88,64 +102,26 @@ async function listEntries(prefix, from, ranges, signal) {
   return entries;
 }
 
-/** Keep the history up to date. Values can be large, so they are only fetched after a change. */
-function followHistory(view, signal) {
-  let shownRevision = null;
-  poll(REFRESH_MS, signal, async () => {
-    const latest = await readKey(view.key, { revision: view.revision, keys_only: true }, signal);
-    if (latest?.mod_revision === shownRevision) return;
-    const history = await describeHistory(view, signal);
-    const current = view.revision && [" · ", link("keys", { ...view, revision: "" }, "Show current value")];
-    render("history", element("p", {}, code(view.key, PREVIEW_BYTES), current), history);
-    shownRevision = latest?.mod_revision;
-  }, error => {
-    shownRevision = null;
-    render("history", errorNote(error.message));
-  });
-}
-
-async function readKey(key, options, signal) {
-  return (await range([key, ""], options, signal)).pairs[0];
-}
-
-/** Walk back through a key's versions, by reading it just before each modification. */
-async function describeHistory(view, signal) {
-  const parts = [];
-  let revision = view.revision, bytes = 0;
-  while (parts.length < VERSIONS_MAX && bytes < HISTORY_BYTES_MAX) {
-    let pair;
-    try {
-      pair = await readKey(view.key, { revision }, signal);
-    } catch (error) {
-      if (!error.message.includes("compacted")) throw error;
-      return [parts, note("Older versions have been compacted.")];
+/** List the keys whose deletion is still in the history, the latest first. */
+async function showDeleted(view, ranges, signal) {
+  const revisions = new Map();
+  let isComplete = true;
+  try {
+    for (const keyRange of ranges) {
+      for await (const { key, mod_revision } of deletions(keyRange, signal)) revisions.set(key, BigInt(mod_revision));
     }
-    if (!pair) return [parts, note("The key does not exist.")];
-    parts.push(describeVersion(pair, await stampOf(pair, signal)));
-    if (pair.version === "1") return [parts, note(`Created at revision ${pair.create_revision}.`)];
-    bytes += pair.value.length;
-    revision = revisionBefore(pair);
+  } catch (error) {
+    if (signal.aborted) return;
+    if (!(error instanceof TooLarge)) return render("keys", errorNote(error.message));
+    isComplete = false;
   }
-  return [parts, element("p", {}, link("keys", { ...view, revision }, "Older versions"))];
-}
-
-const revisionBefore = pair => String(BigInt(pair.mod_revision) - 1n);
-
-function describeVersion({ value, version, mod_revision, lease }, stamp) {
-  // `render` reuses an element, with its old click handler, if its attributes are unchanged. The revision in the label
-  // prevents it from reusing the button of another version.
-  const button = element("button", { "aria-label": `Download revision ${mod_revision}` }, "Download");
-  button.addEventListener("click", () => {
-    const href = URL.createObjectURL(new Blob([toByteArray(value)], { type: "application/octet-stream" }));
-    element("a", { href, download: `value-${mod_revision}.bin` }).click();
-    URL.revokeObjectURL(href);
-  });
-  const details = `revision ${mod_revision} · ${formatSize(value.length)}${lease ? ` · lease ${hex(lease)}` : ""}`;
-  return element("div", { class: "version" },
-    element("div", { class: "row" }, element("b", {}, `Version ${version}`), muted(details), button),
-    stamp.length > 0 && note(stamp.join(" · ")),
-    element("pre", { tabindex: 0 }, escapeBytes(value, { bytesMax: PREVIEW_BYTES, multiline: true })),
-    value.length > PREVIEW_BYTES && note(`Only the first ${formatSize(PREVIEW_BYTES)} are shown.`));
+  const rows = [...revisions].sort(([, a], [, b]) => Number(b - a)).slice(0, PAGE_ROWS)
+    .map(([key, revision]) => [link("keys", { ...view, key, revision: "" }, code(key)), revision]);
+  render("key-count", "deleted");
+  render("keys",
+    rows.length ? table(["Key", "Deleted in revision"], rows) : note("The history has no deletion with this prefix."),
+    (!isComplete || revisions.size > PAGE_ROWS) && note("More keys were deleted. Choose a longer prefix to see them."),
+    element("p", {}, link("keys", { prefix: view.prefix }, "Current keys")));
 }
 
 /** Watch `ranges`. If changes come too fast, drop the watch and start a new one later instead of lagging. */
@@ -175,8 +151,8 @@ function renderChanges(view) {
   const rows = recent.changes.map(change => [
     change.mod_revision,
     change.isDelete ? badge("bad", "delete") : badge("good", "put"),
-    link("keys", { ...view, key: change.key, revision: change.isDelete && revisionBefore(change) }, code(change.key)),
-    code(change.value, CHANGE_PREVIEW_BYTES),
+    link("keys", { ...view, key: change.key, revision: "" }, code(change.key)),
+    preview(change.value),
   ]);
   render("changes", rows.length > 0 && table(["Revision", "Event", "Key", "Value"], rows));
 }

@@ -81,7 +81,8 @@ export function toByteArray(bytes) {
 
 /** Show printable UTF-8 as it is, and any other byte as \xNN. `multiline` keeps line breaks, tabs and backslashes. */
 export function escapeBytes(bytes, { bytesMax = Infinity, multiline = false } = {}) {
-  const text = bytes.slice(0, bytesMax).replace(CHARACTER, sequence => {
+  const text = bytes.slice(0, bytesMax + 3).replace(CHARACTER, (sequence, offset) => {
+    if (offset >= bytesMax) return ""; // the three further bytes only complete the last character
     if (multiline && "\n\t\\".includes(sequence)) return sequence;
     if (sequence === "\\") return "\\\\";
     const character = sequence < "\x80" ? sequence : UTF8.decode(toByteArray(sequence));

@@ -106,12 +106,13 @@ fmt: setup ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff format .
 
 .PHONY: lint
-lint: setup ## Check style, import rules and generated code
+lint: setup ## Check style, import rules and generated files
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(GENERATE_PROTOS) --check
 	$(BIN)/python client/copy_signatures.py --check
+	$(BIN)/python docs/config/command_reference.py --check
 
 .PHONY: types
 types: setup ## Type-check with mypy
@@ -183,6 +184,10 @@ protos: setup ## Regenerate the protobuf modules after editing a .proto file
 .PHONY: signatures
 signatures: setup ## Copy the signatures and docstrings of the asyncio client to the blocking one
 	$(BIN)/python client/copy_signatures.py
+
+.PHONY: commands
+commands: setup ## Regenerate docs/reference/commands after changing a command's help
+	$(BIN)/python docs/config/command_reference.py
 
 .PHONY: bench
 bench: setup ## List the benchmark suites, or run one: make bench ARGS="scaling --quick"

@@ -1,7 +1,22 @@
-"""Turns the `--help` of a program and of all its commands into Markdown, with the same headings."""
+"""Writes `docs/reference/commands` from the `--help` of each program and of all its commands."""
+
+from pathlib import Path
 
 import click
+from kvclient.cli.commands import main as kv_client
 
+from kvstore.cli import admin, cluster, etcd, server
+from kvstore.sim.cli.main import cli as kv_sim
+
+PROGRAMS = {
+    "kv-admin": admin.cli,
+    "kv-client": kv_client,
+    "kv-cluster": cluster.cli,
+    "kv-server": server.command,
+    "kv-sim": kv_sim,
+    "kvstore-etcd": etcd.command,
+}
+PAGES = Path(__file__).resolve().parents[1] / "reference/commands"
 WIDTH = 100
 
 
@@ -20,3 +35,20 @@ def render(command: click.Command, name: str, parent: click.Context | None = Non
         if not sections:
             parts += [render(subcommand, each, context, level + 1) for each, subcommand in command.commands.items()]
     return "\n\n".join(parts)
+
+
+@click.command()
+@click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
+def main(*, check: bool) -> None:
+    """Write the reference page of each program."""
+    for name, program in PROGRAMS.items():
+        path = PAGES / f"{name}.md"
+        text = f"<!-- `make commands` generates this page from `{name} --help`. -->\n\n{render(program, name)}\n"
+        if not check:
+            path.write_text(text, encoding="utf-8")
+        elif path.read_text(encoding="utf-8") != text:
+            raise click.ClickException(f"{path} differs from `{name} --help`; run `make commands`")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,16 +1,14 @@
-"""MkDocs hooks that generate the command reference and add the playground."""
+"""MkDocs hooks that add the playground."""
 
 import re
 import sys
 from pathlib import Path
-from pkgutil import resolve_name
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # neither of these is an installed package
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the playground is not an installed package
 
-from docs.config.command_reference import render
 from playground.bundle import site_files
 from playground.lessons import CHALLENGES
 
@@ -22,10 +20,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 
 def on_page_markdown(markdown: str, **_context: object) -> str:
-    """Add a page's command reference, and its links to the playground."""
-    markdown = re.sub(
-        r"<!-- help of (\S+): (\S+) -->", lambda match: render(resolve_name(match[2]), match[1]), markdown
-    )
+    """Add a page's links to the playground."""
     # The Markdown has comments in their place, because the links would lead nowhere outside the built site.
     challenges = " ".join(_button(challenge.title, rule) for rule, challenge in CHALLENGES.items())
     markdown = markdown.replace("<!-- playground challenges -->", challenges)

@@ -79,6 +79,7 @@ nav:
           - guides/quorum-loss.md
   - Reference:
       - Python API:
+          - reference/python/index.md
           - reference/python/blocking.md
           - reference/python/asyncio.md
           - reference/python/embedded.md

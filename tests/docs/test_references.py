@@ -7,23 +7,15 @@ from pkgutil import iter_modules
 from urllib.request import urlopen
 
 import click
+import kvclient
 import pytest
-from kvclient.cli.commands import main as kv_client
 
+from docs.config.command_reference import PROGRAMS
 from kvstore import paxos
-from kvstore.cli import admin, cluster, etcd, server
-from kvstore.sim.cli.main import cli as kv_sim
+from kvstore.cli import server
 from kvstore.system import failpoints
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
 
-COMMANDS = {
-    "kv-admin": admin.cli,
-    "kv-client": kv_client,
-    "kv-cluster": cluster.cli,
-    "kv-server": server.command,
-    "kv-sim": kv_sim,
-    "kvstore-etcd": etcd.command,
-}
 MAKE_TARGETS = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
 SOURCE_PATH = r"(?:\.ci|benchmarks|client|deploy|docs|examples|kvstore|playground|protos|tests)/[\w./-]+"
 
@@ -85,15 +77,15 @@ def test_commands_parse(page, tmp_path, monkeypatch):
         match shlex.split(command, comments=True):
             case ["make", *arguments]:
                 assert {word for word in arguments if "=" not in word} <= MAKE_TARGETS
-            case [name, *arguments] if name in COMMANDS:
-                parse_arguments(COMMANDS[name], name, arguments)
+            case [name, *arguments] if name in PROGRAMS:
+                parse_arguments(PROGRAMS[name], name, arguments)
 
 
 def test_flags_and_environment_variables_exist():
     # These exist, but are not among the commands' declared parameters.
     known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_FENCING_TOKEN", "KV_PASSWORD"}
     known.update(f"KV_{parameter.name}".upper() for parameter in server.command.params)
-    for parameter in all_parameters(COMMANDS.values()):
+    for parameter in all_parameters(PROGRAMS.values()):
         known.update([*parameter.opts, parameter.envvar])
     for path in ROOT.glob("benchmarks/*.py"):
         known.update(re.findall(r'"(--[a-z-]+)"', path.read_text(encoding="utf-8")))
@@ -107,6 +99,14 @@ def test_metrics_reference_matches_server(kv_cluster):
         served = set(re.findall(r"# TYPE (?!process_)(\w+)", response.read().decode()))
     page = Page(ROOT / "docs/reference/metrics.md")
     assert {code for code in page.inline_code if code.startswith(("kvstore_", "etcd_", "grpc_server_"))} == served
+
+
+def test_python_overview_names_all_of_the_client():
+    page = Page(ROOT / "docs/reference/python/index.md")
+    named = {word for code in page.inline_code for word in re.findall(r"\w+", code)}
+    members = {name for name in dir(kvclient.Client) if not name.startswith("_")}
+    assert members | set(kvclient.__all__) <= named
+    assert set(re.findall(r"^\| `(\w+)\(", page.prose, re.MULTILINE)) <= members
 
 
 def test_paxos_overview_cites_existing_code():

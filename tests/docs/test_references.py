@@ -59,8 +59,8 @@ def test_index_links_to_every_page():
 
 @each_page
 def test_no_page_names_a_commit(page):
-    # The lookaheads spare numbers, and words such as "defaced".
-    assert not re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,40}\b", page.path.read_text(encoding="utf-8"))
+    # The lookaheads spare numbers, and words such as "defaced". Code blocks have ids of leases, which look the same.
+    assert not re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,40}\b", page.prose)
 
 
 @each_page

@@ -8,7 +8,6 @@ import re
 import shutil
 import signal
 import sqlite3
-import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
@@ -22,6 +21,7 @@ from typing import Final, TextIO
 import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
+from kvclient._connection.credentials import Credentials
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.credentials import CredentialOptions, credential_options
@@ -174,9 +174,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     with credentials.connect(Client, endpoints, timeout=timeout) as client:
         tls = None
         if credentials.cacert or credentials.cert or "https://" in endpoints:
-            tls = ssl.create_default_context(cafile=credentials.cacert or None)
-            if credentials.cert:
-                tls.load_cert_chain(credentials.cert, credentials.key)
+            tls = Credentials(ca_cert=credentials.cacert, cert=credentials.cert, key=credentials.key).tls_context()
+            tls.set_alpn_protocols(["http/1.1"])
         nodes = [examine(status, tls, timeout_s=timeout) for status in client.status()]
         try:
             members = client.members()

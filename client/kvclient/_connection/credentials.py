@@ -89,6 +89,7 @@ class Credentials:
     def _load(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name; TLS 1.2 or later
         context.hostname_checks_common_name = False  # a common name identifies a user, who must not pose as a server
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
         context.set_alpn_protocols(["h2"])
         files = f"the CA certificate {self.ca_cert}"
         try:

@@ -21,6 +21,9 @@ class NodeFailed(ClusterError):
     """A node has ended with a fatal error."""
 
 
+CLIENT_TIMEOUT_S = 30.0  # outlasts a stall of the machine, and an election after a partition
+
+
 class TestCluster(Cluster):
     """A cluster of production nodes whose `start`, `restart`, `add` and `replace` return once the nodes serve.
 
@@ -44,6 +47,24 @@ class TestCluster(Cluster):
         super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
         self._common_settings = {"election_timeout_ms": 5000} | settings
         self._cleanup: ExitStack | None = None
+
+    @property
+    def client_environment(self) -> dict[str, str]:
+        """The variables with which `Client()`, `kv-client` and `kv-admin` reach this cluster, as root if it is secured.
+
+        Those that do not apply are empty, so that they override the settings for another cluster.
+        """
+        options = self.client_options
+        return {
+            "KV_ENDPOINTS": ",".join(self.endpoints),
+            "KV_TIMEOUT": str(CLIENT_TIMEOUT_S),
+            "KV_CACERT": options.get("ca_cert", ""),
+            "KV_CERT": options.get("cert", ""),
+            "KV_KEY": options.get("key", ""),
+            "KV_USER": "",
+            "KV_PASSWORD": "",
+            "KV_PASSWORD_FILE": "",
+        }
 
     def start(self) -> None:
         """Start all nodes, and wait until they have settled."""

@@ -9,7 +9,9 @@ pytest loads this module in every project that has kvstore installed. The fixtur
 keeps start-up fast and avoids importing kvstore's modules before coverage measurement has started.
 """
 
+import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,7 +23,6 @@ if TYPE_CHECKING:
     from kvstore.testing.cluster import TestCluster
 
 
-_CLIENT_TIMEOUT_S = 30.0  # outlasts a stall of the machine, and an election after a partition
 _MEMBER_REFRESH_INTERVAL_S = 0.1
 
 
@@ -40,11 +41,18 @@ def kv_cluster_class() -> "type[TestCluster]":
     return ProcessCluster
 
 
+@pytest.fixture(autouse=True)
+def _kv_cluster_first(request: pytest.FixtureRequest) -> None:
+    """Start `kv_cluster` before a test's other fixtures and stop it after them, since they may call `Client()` too."""
+    if "kv_cluster" in request.fixturenames:
+        request.getfixturevalue("kv_cluster")
+
+
 @pytest.fixture
 def kv_cluster(
     request: pytest.FixtureRequest, tmp_path: Path, kv_cluster_class: "type[TestCluster]"
 ) -> "Iterator[TestCluster]":
-    """Start a fresh cluster of three nodes.
+    """Start a fresh cluster of three nodes, and replace all `KV_*` variables with its `client_environment`.
 
     `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication.
     Other keywords are settings of `kv-server`, such as `election_timeout_ms=500`.
@@ -52,7 +60,8 @@ def kv_cluster(
     marker = request.node.get_closest_marker("kv_cluster")
     if marker is not None and (marker.args or not isinstance(marker.kwargs.get("nodes", 3), int)):
         raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
-    with kv_cluster_class(tmp_path / "kv-cluster", **marker.kwargs if marker else {}) as cluster:
+    options = marker.kwargs if marker else {}
+    with kv_cluster_class(tmp_path / "kv-cluster", **options) as cluster, _exported(cluster):
         yield cluster
 
 
@@ -71,7 +80,7 @@ def kv_cluster_session(
     tmp_path_factory: pytest.TempPathFactory, kv_cluster_class: "type[TestCluster]"
 ) -> "Iterator[TestCluster]":
     """Start one cluster of three nodes for all tests. Its data and its faults carry over from test to test."""
-    with kv_cluster_class(tmp_path_factory.mktemp("kv-cluster")) as cluster:
+    with kv_cluster_class(tmp_path_factory.mktemp("kv-cluster")) as cluster, _exported(cluster):
         yield cluster
 
 
@@ -82,12 +91,26 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
         yield client
 
 
+@contextmanager
+def _exported(cluster: "TestCluster") -> Iterator[None]:
+    """Hide the developer's settings, which may name a real cluster, behind those of `cluster`."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("KV_")]:
+            patch.delenv(name)
+        for name, value in cluster.client_environment.items():
+            if value:
+                patch.setenv(name, value)
+        yield
+
+
 def _connect(cluster: "TestCluster") -> "Client":
     from kvclient import Client  # noqa: PLC0415
 
+    from kvstore.testing.cluster import CLIENT_TIMEOUT_S  # noqa: PLC0415
+
     return Client(
         cluster.endpoints,
-        timeout=_CLIENT_TIMEOUT_S,
+        timeout=CLIENT_TIMEOUT_S,
         refresh_members=_MEMBER_REFRESH_INTERVAL_S,
         **cluster.client_options,
     )

@@ -114,7 +114,8 @@ def test_single_secured_node(kv_cluster, kv_client, tmp_path):
     kv_client.put("private-key", "private-value")
     options, bundle = kv_cluster.client_options, tmp_path / "bundle.json"
     flags = [f"--cacert={options['ca_cert']}", f"--cert={options['cert']}", f"--key={options['key']}"]
-    result = CliRunner().invoke(cli, ["doctor", *kv_cluster.endpoints, *flags, f"--bundle={bundle}", "--timeout=60"])
+    runner = CliRunner(env=dict.fromkeys(kv_cluster.client_environment))  # only the flags count
+    result = runner.invoke(cli, ["doctor", *kv_cluster.endpoints, *flags, f"--bundle={bundle}", "--timeout=60"])
     assert result.exit_code == 1
     assert "cannot survive the loss of another voter" in result.output
     assert "clock" not in result.output

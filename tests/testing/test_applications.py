@@ -1,6 +1,10 @@
 """The fixtures and `kvstore.open` inside an application's tests, which freeze, patch and change things."""
 
+import os
+
 import pytest
+
+from tests.docs.pages import ROOT
 
 pytest_plugins = "pytester"
 
@@ -57,3 +61,63 @@ def test_embedded():
 def test_fixtures_ignore_frozen_time_and_patches(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(TESTS)
     pytester.runpytest_subprocess("-p", "no:cacheprovider", timeout=300).assert_outcomes(passed=5)
+
+
+UNDER_FIXTURES = """
+import os, subprocess, sys
+
+import pytest
+from kvclient import Client
+
+def settings():
+    return {name: value for name, value in os.environ.items() if name.startswith("KV_")}
+
+EXPORTED = settings()
+
+@pytest.fixture
+def application():
+    with Client() as client:
+        yield client
+    with Client() as client:
+        client.delete("key")
+
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+def test_fixture_that_is_named_first(monkeypatch, application, kv_client):
+    assert not settings().items() & EXPORTED.items()
+    application.put("key", "test")
+    assert kv_client.get("key").value == b"test"
+    subprocess.run([sys.executable, "-m", "kvclient.cli", "del", "key"], check=True)
+    assert kv_client.get("key") is None
+    monkeypatch.setenv("KV_TIMEOUT", "58")
+
+def test_settings_are_restored():
+    assert settings() == EXPORTED
+
+def test_session(application, kv_client_session):
+    application.put("key", "test")
+    assert kv_client_session.get("key").value == b"test"
+"""
+AT_IMPORT = """
+from kvclient import Client
+
+client = Client()
+
+def test_delete():
+    client.delete("key")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+@pytest.mark.parametrize("tests", [UNDER_FIXTURES, AT_IMPORT], ids=["under fixtures", "at import"])
+def test_exported_cluster_is_left_alone(kv_cluster, kv_client, pytester, monkeypatch, tests) -> None:
+    kv_client.put("key", "real")
+    assert os.environ["KV_ENDPOINTS"] == kv_cluster.endpoint(1)
+    for name, value in {"KV_TIMEOUT": "59", "KV_USER": "ada", "KV_PASSWORD": "secret", "KV_DATA_DIR": "real"}.items():
+        monkeypatch.setenv(name, value)
+    if tests == AT_IMPORT:
+        guide = (ROOT / "docs/guides/testing-applications.md").read_text()
+        pytester.makeconftest(guide.partition("# conftest.py")[2].partition("```")[0])
+    pytester.makepyfile(tests)
+    assert pytester.runpytest_subprocess("-p", "no:cacheprovider", timeout=300).ret == pytest.ExitCode.OK
+    assert kv_client.get("key").value == b"real"

@@ -98,6 +98,8 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
     root, endpoint = kv_cluster.certs.client("root"), f"https://{kv_cluster.endpoint(1)}"
     files = {"cacert": kv_cluster.certs.ca.cert, "cert": root.cert, "key": root.key}
     flags = [f"--{name}={path}" for name, path in files.items()]
+    for name in files:
+        monkeypatch.delenv(f"KV_{name.upper()}")  # which the fixture has set
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint, KV_TIMEOUT=str(WAIT_S))
     assert cli.ok(*flags, "auth", "status") == b"enabled\n"
     cli.ok(*flags, "bench", "put", "--duration", "0.01", "--inflight", "1")

@@ -121,6 +121,7 @@ def render_page(page: str, results: Mapping[str, Json]) -> str:
     page = _replace_generated(page, "rates", _format_planned_rates(results))
     page = _replace_generated(page, "events", _format_planned_events(results))
     page = _replace_generated(page, "reasons for etcd", _format_reasons_for_etcd(results))
+    page = _replace_generated(page, "cost of delays", _describe_cost_of_delays(results))
     for suite in SUITES:
         page = _replace_generated(page, suite.name, format_table(suite, results, is_detailed=False))
     return page
@@ -167,8 +168,7 @@ def render_readme(readme: str, results: Mapping[str, Json]) -> str:
         pair = [name, f"zones-{name}"]
         table.append([label, *(cell for each in pair for cell in _format_both_stores(each, index, results))])
         names += pair
-    summary = f"{_format_with_circumstances(table, names, results)}\n{_describe_cost_of_delays(results)}"
-    return _replace_generated(readme, "summary", summary)
+    return _replace_generated(readme, "summary", _format_with_circumstances(table, names, results))
 
 
 def _find_row(name: str, index: int, results: Mapping[str, Json]) -> Row:

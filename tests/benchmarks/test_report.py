@@ -182,7 +182,7 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
     assert draw() == charts
 
 
-def test_readme_says_what_the_delays_cost_each_store() -> None:
+def test_pages_say_what_the_delays_cost_each_store() -> None:
     results = {
         "puts-1": result([100], [200]),
         "control-puts-1": result([90], [160]),
@@ -192,5 +192,6 @@ def test_readme_says_what_the_delays_cost_each_store() -> None:
     readme = report.render_readme(report.README.read_text(encoding="utf-8"), results)
 
     assert "| Puts from 1 connection | 100/s | **200/s** | **60.0/s** | 50.0/s |" in readme
-    assert "cost kvstore 40% of its rate and etcd 75%" in readme
-    assert "alone cost 10% and 20%" in readme
+    page = report.render_page(report.PAGE.read_text(encoding="utf-8"), results)
+    assert "cost kvstore 40% of its rate and etcd 75%" in page
+    assert "alone cost 10% and 20%" in page

@@ -495,9 +495,9 @@ class _BatchUpTo:
         if len(entry.put_batch.keys) > revisions:
             yield from split_entry(entry)
         elif len(entry.update_leases.expire) > revisions:  # it has no session, so the parts are not taken for retries
-            yield Entry(credential=entry.credential, update_leases={"renew": entry.update_leases.renew})
+            yield Entry(principal=entry.principal, update_leases={"renew": entry.update_leases.renew})
             for lease_id in entry.update_leases.expire:
-                yield Entry(credential=entry.credential, update_leases={"expire": [lease_id]})
+                yield Entry(principal=entry.principal, update_leases={"expire": [lease_id]})
         else:
             if len(entry.increment.deltas) > revisions and entry.increment.key:
                 cut_increment(entry.increment, self._store.get(entry.increment.key)[0], revisions)

@@ -23,7 +23,7 @@ from kvstore.api.errors import (
 )
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
-from kvstore.state.auth import INTERNAL_CREDENTIAL, AccessDenied
+from kvstore.state.auth import INTERNAL_PRINCIPAL, AccessDenied
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.store import Phase
 
@@ -234,9 +234,9 @@ class Service:
             ApiError: If access is denied, or this node cannot catch up to make sure of that.
         """
         auth = self._backend.store.auth
-        if auth.is_enabled and not auth.permits(context.credential, request):
+        if auth.is_enabled and not auth.permits(context.principal, request):
             await self._authorize_or_catch_up_and_retry(
-                lambda: self._backend.store.authorize_in_steps(context.credential, request), context
+                lambda: self._backend.store.authorize_in_steps(context.principal, request), context
             )
 
     async def _authorize_or_catch_up_and_retry(
@@ -276,7 +276,7 @@ class Service:
         A crash can leave the state older than one that this node has served, so after each start, reads wait until
         it has caught up once, as in etcd. The node's own probes need not, since they return no data.
         """
-        return self._backend.has_caught_up or context.credential == INTERNAL_CREDENTIAL
+        return self._backend.has_caught_up or context.principal == INTERNAL_PRINCIPAL
 
     async def wait_for_read_index(self, context: Context) -> None:
         """Wait until a local read is linearizable, and authorize the call against that state (Default deny).
@@ -293,9 +293,9 @@ class Service:
     def _check_policy(self, context: Context) -> None:
         """Raise `ApiError` unless the local state still lets the caller use the method."""
         if context.policy is Policy.ROOT:
-            self._backend.store.auth.check_root(context.credential)
+            self._backend.store.auth.check_root(context.principal)
         elif context.policy is not Policy.PUBLIC:
-            self._backend.store.auth.permissions(context.credential)  # raises without a valid login
+            self._backend.store.auth.permissions(context.principal)  # raises without a valid login
 
     async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""

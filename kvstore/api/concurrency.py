@@ -8,7 +8,7 @@ A waiter succeeds only after a linearizable read has found its key and no older 
 afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and
 the response's `header.revision` both increase from one holder to the next; either can serve as the token.
 
-Cleanup after a failed call uses `INTERNAL_CREDENTIAL`, the node's own credential, because the caller may have lost
+Cleanup after a failed call uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost
 access.
 """
 
@@ -60,8 +60,8 @@ from kvstore.api.method import Context
 from kvstore.api.pipeline import random_lease_id
 from kvstore.api.request import Request
 from kvstore.api.watch import WatchService
-from kvstore.callers import UNMETERED, Account, Group, Holding, drop_tracebacks, write_units
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.callers import UNMETERED, Account, Group, Reservation, drop_tracebacks, write_units
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.errors import Compacted
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 
@@ -85,16 +85,16 @@ async def _watch_events(
             yield WatchRequest(create_request=create)
 
     async with aclosing(watches.watch(requests(), context)) as responses:
-        async for batch in responses:
-            for encoded in batch:
-                with closing(Holding(context.account, len(encoded))):  # for the parsed copy
+        async for ready in responses:
+            for encoded in ready:
+                with closing(Reservation(context.account, len(encoded))):  # for the parsed copy
                     response = WatchResponse.FromString(encoded)
                     if response.canceled:
                         return
                     if response.events:
                         yield response
                 del encoded, response  # or an idle stream would keep them, uncounted
-            del batch
+            del ready
 
 
 class KeyDeleted(ApiError):
@@ -135,7 +135,7 @@ class WaitQueues(Service):
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the entries whose sole user is deleting them."""
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
-        """The credential (user identity) and key of each waiting call, by the timeout that can interrupt it."""
+        """The principal (user identity) and key of each waiting call, by the timeout that can interrupt it."""
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
         backend.add_apply_listener(self._interrupt_unauthorized)
 
@@ -163,7 +163,7 @@ class WaitQueues(Service):
             await asyncio.sleep(_DEQUEUE_RETRY_S)
         if held_bytes > SMALL_COMMAND_BYTES:
             await account.wait_until(account.can_build_large_response)
-        with closing(Holding(account, held_bytes)):
+        with closing(Reservation(account, held_bytes)):
             if grant is None:
                 return await self._wait(name, lease, value, context)
             return await self._wait_with_implicit_lease(name, grant, value, context)
@@ -188,7 +188,7 @@ class WaitQueues(Service):
 
     async def _revoke(self, lease: int) -> None:
         with suppress(ApiError):
-            await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(credential=INTERNAL_CREDENTIAL))
+            await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(principal=INTERNAL_PRINCIPAL))
 
     async def _keep_alive(self, lease: int) -> None:
         while True:
@@ -218,7 +218,7 @@ class WaitQueues(Service):
         put, account = _queue_put(name, lease, value), context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
         ticket = await self._kv.enter_window(account, [Request(request, context.audit_denial)])
-        enqueue = account.spawn(self._enqueue(name, request, context.credential))
+        enqueue = account.spawn(self._enqueue(name, request, context.principal))
 
         def leave_window(task: asyncio.Task[_QueueEntry]) -> None:
             account.scheduler.writes.leave(ticket, is_applied=not task.cancelled() and task.exception() is None)
@@ -230,8 +230,8 @@ class WaitQueues(Service):
             self._clean_up(self._undo_enqueue(enqueue, account), account, _NAME_COPIES * len(name))
             raise
 
-    async def _enqueue(self, name: bytes, request: TxnRequest, credential: int) -> _QueueEntry:
-        response = await self._kv_without_timeout.txn(request, Context(credential=credential))
+    async def _enqueue(self, name: bytes, request: TxnRequest, principal: int) -> _QueueEntry:
+        response = await self._kv_without_timeout.txn(request, Context(principal=principal))
         (kv,) = response.responses[1].response_range.kvs
         return _QueueEntry(
             LeaderKey(name=name, key=kv.key, rev=kv.create_revision, lease=request.success[0].request_put.lease),
@@ -260,7 +260,7 @@ class WaitQueues(Service):
         deletions = _watch_events(self._watches, creates, context)
         with suppress(TimeoutError):
             async with aclosing(deletions), asyncio.timeout(None) as interrupt:
-                self._blocked[interrupt] = context.credential, own
+                self._blocked[interrupt] = context.principal, own
                 try:
                     await anext(deletions, None)
                 finally:
@@ -274,14 +274,14 @@ class WaitQueues(Service):
         auth = self._backend.store.auth
         if (version := (auth.is_enabled, auth.revision)) != self._auth_version:
             self._auth_version = version
-            for interrupt, (credential, key) in self._blocked.items():
-                if not interrupt.expired() and not auth.may_put(credential, [key]):
+            for interrupt, (principal, key) in self._blocked.items():
+                if not interrupt.expired() and not auth.may_put(principal, [key]):
                     interrupt.reschedule(0)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None], account: Account, size: int = 0) -> asyncio.Task[None]:
         """Run `cleanup`, which holds `size` bytes of names, in a task that can outlive the client's call."""
         self._cleanups.add(task := asyncio.create_task(cleanup))
-        memory, counted = Holding(account, _CLEANUP_BYTES + size), Counter({account.caller: _CLEANUP_BYTES + size})
+        memory, counted = Reservation(account, _CLEANUP_BYTES + size), Counter({account.caller: _CLEANUP_BYTES + size})
         self._cleanup_bytes.update(counted)
 
         def forget(_task: object) -> None:
@@ -341,7 +341,7 @@ def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
         is_oldest.key, is_oldest.range_end = queue.key, queue.range_end
         delete = RequestOp(request_txn=TxnRequest(compare=[is_oldest], failure=[delete]))
     unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
-    return Entry(txn=TxnRequest(compare=[unchanged], success=[delete]), credential=INTERNAL_CREDENTIAL)
+    return Entry(txn=TxnRequest(compare=[unchanged], success=[delete]), principal=INTERNAL_PRINCIPAL)
 
 
 def _range(request: RangeRequest) -> RequestOp:
@@ -405,7 +405,7 @@ class ElectionService:
         """Stream the current leader's value, then every change of leader or value, until cancelled."""
         request = await anext(requests, None)
         while request is not None:
-            with closing(Holding(context.account, _NAME_COPIES * len(request.name))), suppress(Compacted):
+            with closing(Reservation(context.account, _NAME_COPIES * len(request.name))), suppress(Compacted):
                 async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
                     async for proclamation in proclamations:
                         yield proclamation
@@ -417,7 +417,7 @@ class ElectionService:
         first = await self._find_leader(queue, context)
         leader_key, start_revision = first.kv.key, first.header.revision + 1
         create = WatchCreateRequest(key=queue.key, range_end=queue.range_end, start_revision=start_revision)
-        with closing(Holding(context.account, len(leader_key))) as holding:
+        with closing(Reservation(context.account, len(leader_key))) as reservation:
             if leader_key:
                 yield first
             del first
@@ -426,7 +426,7 @@ class ElectionService:
                     response = await self._leader_if_changed(name, leader_key, header, events, context)
                     if response is not None:
                         leader_key = response.kv.key
-                        holding.set(len(leader_key))
+                        reservation.set(len(leader_key))
                         if leader_key:
                             yield response
                     del header, events, response

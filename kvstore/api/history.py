@@ -37,7 +37,7 @@ class HistoryService(Service):
 
     def _list_stamps(self, request: StampListRequest, context: Context) -> Resumable[StampListResponse]:
         changes = [(change.key, change.revision) for change in request.changes]
-        stamps = yield from self._backend.store.stamps_in_steps(context.credential, changes)
+        stamps = yield from self._backend.store.stamps_in_steps(context.principal, changes)
         response = StampListResponse(header=self._header(), stamps=[stamp._asdict() for stamp in stamps])
         yield response.ByteSize() // BYTES_PER_WORK_UNIT
         return response

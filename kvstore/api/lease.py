@@ -73,9 +73,9 @@ class LeaseService(Pipeline):
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
 
         def check() -> Resumable[None]:
-            if not self._backend.store.auth.permissions(context.credential).is_root:
+            if not self._backend.store.auth.permissions(context.principal).is_root:
                 for lease_id in lease_ids():
-                    yield from self._backend.store.authorize_lease_in_steps(context.credential, lease_id, read=read)
+                    yield from self._backend.store.authorize_lease_in_steps(context.principal, lease_id, read=read)
                     yield 1
 
         if self._backend.store.auth.is_enabled:
@@ -92,7 +92,7 @@ class LeaseService(Pipeline):
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
         store = self._backend.store
-        permissions = store.auth.permissions(context.credential)
+        permissions = store.auth.permissions(context.principal)
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response.header.revision = store.revision
         lease = store.leases.get(request.ID)
@@ -201,11 +201,11 @@ class _RenewalStream:
                 await self._has_space.wait()
 
     async def _renew_unstarted(self) -> None:
-        batch, self._unstarted = self._unstarted, {}
-        while batch:
-            ttls_s = await self._renew(list(batch.values()))
-            self._ttls_s |= {number: ttls_s[lease_id] for number, lease_id in batch.items() if lease_id in ttls_s}
-            batch = {number: lease_id for number, lease_id in batch.items() if lease_id not in ttls_s}
+        asked, self._unstarted = self._unstarted, {}
+        while asked:
+            ttls_s = await self._renew(list(asked.values()))
+            self._ttls_s |= {number: ttls_s[lease_id] for number, lease_id in asked.items() if lease_id in ttls_s}
+            asked = {number: lease_id for number, lease_id in asked.items() if lease_id not in ttls_s}
             self._changed.set()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

@@ -37,7 +37,7 @@ from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, BadLeaderTransferee,
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.api.pipeline import Pipeline
-from kvstore.callers import Holding
+from kvstore.callers import Reservation
 from kvstore.paxos.types import node_id_of
 from kvstore.state.store import Phase
 from kvstore.system.release import RELEASE
@@ -116,7 +116,7 @@ class MaintenanceService(Pipeline):
         """Fill in the calling user's name and readable key ranges, which are an extension to etcd's API."""
         auth = self._backend.store.auth
         caller.user = context.user if auth.is_enabled else ""
-        for start, end in auth.permissions(context.credential).readable:
+        for start, end in auth.permissions(context.principal).readable:
             caller.readable.add(key=start or b"\0", range_end=end or b"\0")
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
@@ -178,7 +178,7 @@ class MaintenanceService(Pipeline):
         await context.account.wait_until(context.account.can_build_large_response)
         store, trailer = self._backend.store, BackupTrailer()
         revision, remaining = store.revision, store.size_in_use_bytes()
-        with closing(Holding(context.account, _BACKUP_BYTES)):
+        with closing(Reservation(context.account, _BACKUP_BYTES)):
             async with aclosing(self._backend.snapshot()) as chunks:
                 async for chunk in chunks:
                     trailer.update(chunk)
@@ -192,7 +192,7 @@ class MaintenanceService(Pipeline):
         """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
         await self.wait_for_read_index(context)
         await context.account.wait_until(context.account.can_build_large_response)
-        with closing(Holding(context.account, _LOG_PAGE_BYTES)):
+        with closing(Reservation(context.account, _LOG_PAGE_BYTES)):
             page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
         self._check_policy(context)  # the page can end beyond the read index
         return self._fill_header(page)

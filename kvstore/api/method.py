@@ -49,9 +49,9 @@ class Context:
         wait_for_buffer: Waits until a stream's own buffer has such room, if it has a buffer.
         caller: The client's address and certificate.
         account: Is charged for the call. Start the call's tasks with its `spawn`.
-        credential: A number that identifies the user and whether they authenticated by password or by certificate.
+        principal: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
-        policy: What the credential must satisfy, also after the node has caught up with the leader.
+        policy: What the principal must satisfy, also after the node has caught up with the leader.
         audit: Writes an error message to the audit log, for `audit_denial`. It is given the context, because one that
             referred to itself would keep the connection's buffers alive.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
@@ -64,7 +64,7 @@ class Context:
     can_build_response: Callable[[], bool] = lambda: True
     caller: Caller = Caller()  # noqa: RUF009 - immutable
     account: Account = UNMETERED
-    credential: int = ANONYMOUS
+    principal: int = ANONYMOUS
     user: str = ""
     policy: Policy = Policy.PUBLIC
     audit: Callable[["Context", str, Message | None], None] = lambda _context, _message, _request: None
@@ -75,7 +75,7 @@ class Context:
     def for_request(self) -> "Context":
         """Return a context for requests within this stream, without the stream's timeout, metadata and policy."""
         return Context(
-            caller=self.caller, account=self.account, credential=self.credential, user=self.user, audit=self.audit
+            caller=self.caller, account=self.account, principal=self.principal, user=self.user, audit=self.audit
         )
 
     def audit_denial(self, message: str, request: Message | None = None) -> None:

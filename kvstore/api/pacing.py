@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from kvstore.callers import Account, Holding
+from kvstore.callers import Account, Reservation
 from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 
@@ -117,13 +117,13 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
     """Charge the memory of `work`. A read holds at most as much as its work units represent."""
     units = shared_units = 0
     exceeded: _Allowance | None = None
-    holding = Holding(account)
+    reservation = Reservation(account)
     try:
         while True:
             cost = next(work)
             units += cost
             # A scan may read far more than it returns, and a response has a limit.
-            holding.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
+            reservation.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
             if allowance is not None and units > _SMALL_READ_UNITS and not account.can_build_large_response():
                 raise _ReadMemoryFull
             if allowance is not None and exceeded is None:
@@ -141,7 +141,7 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
         return result
     finally:
         work.close()
-        holding.set(0)
+        reservation.set(0)
         if allowance is not None:
             allowance.used_units -= shared_units
         if exceeded is not None:

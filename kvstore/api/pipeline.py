@@ -180,13 +180,13 @@ class Pipeline(Service):
         denials: dict[Request, type[AccessDenied] | None] = {}
         for request in requests:
             subject = request.footprint or request.message
-            if store.auth.permits(context.credential, subject):
+            if store.auth.permits(context.principal, subject):
                 denials[request] = None
             elif type(subject) is PutBatch:
                 denials |= await self._find_denials(request.split(), context)
             elif not request.leave_group():
                 try:
-                    await run_in_slices(store.authorize_in_steps(context.credential, subject), context.account)
+                    await run_in_slices(store.authorize_in_steps(context.principal, subject), context.account)
                     denials[request] = None
                 except AccessDenied as error:
                     denials[request] = type(error)
@@ -242,7 +242,7 @@ class Pipeline(Service):
     def _dry_run_in_steps(self, request: Request, context: Context) -> Resumable[int]:
         store = self._backend.store
         # Access may have been revoked while it waited for its turn, and a dry run's duration reveals its comparisons.
-        store.auth.check(context.credential, request.footprint or request.message)
+        store.auth.check(context.principal, request.footprint or request.message)
         steps = store.dry_run_in_steps(request.footprint.txn if request.footprint else request.message)
         work, (operations, keys, read_bytes) = yield from with_cost(steps)
         return write_units(operations + max(work, keys // _KEYS_PER_WORK_UNIT) // _WORK_PER_WRITE, read_bytes)
@@ -306,7 +306,7 @@ class Pipeline(Service):
         if entry is None:
             entry = Entry()
             getattr(entry, _ENTRY_FIELDS[message.DESCRIPTOR]).CopyFrom(message)  # the constructor copies three times
-        entry.credential = context.credential  # overwrites any identity that the client claims
+        entry.principal = context.principal  # overwrites any identity that the client claims
         if type(message) is rpc.TxnRequest:  # all replicas enforce this node's `--max-txn-ops`
             limit = self._backend.limits.txn_operations_max
             entry.txn_operations_max = 0 if limit == TXN_OPERATIONS_MAX else limit
@@ -337,7 +337,7 @@ class Pipeline(Service):
     # Execute reads
 
     def _may_read(self, request: Request, context: Context) -> bool:
-        return self._backend.store.auth.may_read(context.credential, request.footprint or request.message)
+        return self._backend.store.auth.may_read(context.principal, request.footprint or request.message)
 
     async def _catch_up_for(self, requests: list[Request], context: Context) -> bool:
         """Wait for one read index and return True, or answer the reads with the reason that there is none."""
@@ -380,7 +380,7 @@ class Pipeline(Service):
     def _execute_read_in_steps(self, request: Request, context: Context) -> Resumable[Any]:
         """Return the response, perhaps in encoded parts, or None if there is no room for it."""
         store = self._backend.store
-        store.auth.check(context.credential, request.footprint or request.message)
+        store.auth.check(context.principal, request.footprint or request.message)
         if not context.can_build_response():
             return None
         if request.footprint:
@@ -399,16 +399,14 @@ class Pipeline(Service):
                 await context.wait_for_buffer()
             if account.scheduler.is_under_pressure and not account.can_build_large_response():
                 keys = keys[:1]
-                is_large = (
-                    store.auth.may_get(context.credential, keys) and self._value_bytes(keys) > SMALL_COMMAND_BYTES
-                )
+                is_large = store.auth.may_get(context.principal, keys) and self._value_bytes(keys) > SMALL_COMMAND_BYTES
                 await account.wait_until(account.can_build_large_response if is_large else account.can_build_response)
-            if not store.auth.may_get(context.credential, keys):
-                keys = list(takewhile(lambda key: store.auth.may_get(context.credential, [key]), keys))
+            if not store.auth.may_get(context.principal, keys):
+                keys = list(takewhile(lambda key: store.auth.may_get(context.principal, [key]), keys))
             if keys:
                 gets.answer_first(store.get_first(keys, SMALL_COMMAND_BYTES, as_records=gets.as_records))
             else:
-                gets.pop(0).answer(store.auth.denial(context.credential))
+                gets.pop(0).answer(store.auth.denial(context.principal))
             if gets.keys and account.is_slice_over():
                 await asyncio.sleep(0)
 

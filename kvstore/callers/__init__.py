@@ -29,7 +29,7 @@ from kvstore.callers.accounts import (
     Account,
     CallerUsage,
     Group,
-    Holding,
+    Reservation,
     Scheduler,
     drop_tracebacks,
 )
@@ -44,8 +44,8 @@ __all__ = [
     "Account",
     "CallerUsage",
     "Group",
-    "Holding",
     "ProcessMemory",
+    "Reservation",
     "Scheduler",
     "Ticket",
     "drop_tracebacks",

@@ -363,7 +363,7 @@ class _Wait(NamedTuple):
     blocks_input: bool  # so that the client cannot be expected to make progress
 
 
-class Holding:
+class Reservation:
     """A buffer's share of an account's memory."""
 
     __slots__ = ("_account", "_size")

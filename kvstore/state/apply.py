@@ -4,7 +4,7 @@ A rejected command changes nothing except the session that caches the rejection.
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
 The client no longer needs the responses numbered below `acknowledged_below`. A *batch* holds the entries of one slot,
-whereas a *put batch* is one entry with several puts. An entry's `credential` is a number that identifies its sender for
+whereas a *put batch* is one entry with several puts. An entry's `principal` is a number that identifies its sender for
 authorization.
 """
 
@@ -92,7 +92,7 @@ class Executor:
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
-        user = self._auth.user_with_credential(entry.credential) if self._auth.is_enabled else None
+        user = self._auth.user_with_principal(entry.principal) if self._auth.is_enabled else None
         if user is not None or self._stamps.author != NO_AUTHOR:
             self._stamps.set_author(NO_AUTHOR if user is None else user.id)
         if (command := entry.WhichOneof("command")) == "put_batch":
@@ -132,10 +132,10 @@ class Executor:
             all(keys)
             and self._sessions.are_new(session, sequence, len(keys))
             and self._alarms.may_put(keys, values)
-            and self._auth.may_put(entry.credential, keys)
+            and self._auth.may_put(entry.principal, keys)
         )
         if is_bulk and any(leases):
-            is_bulk = yield from self._may_attach_to_leases(entry.credential, set(leases) - {0})
+            is_bulk = yield from self._may_attach_to_leases(entry.principal, set(leases) - {0})
         if not is_bulk:
             return (yield from self._apply_puts_singly(slot, entry))
         self._alarms.charge_puts(keys, values)
@@ -158,11 +158,11 @@ class Executor:
             {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
 
-    def _may_attach_to_leases(self, credential: int, leases: set[int]) -> Resumable[bool]:
-        """Return whether the credential permits attaching keys to the leases, which exist and no put can end."""
+    def _may_attach_to_leases(self, principal: int, leases: set[int]) -> Resumable[bool]:
+        """Return whether the principal permits attaching keys to the leases, which exist and no put can end."""
         if self._auth.is_enabled:
             try:
-                yield from self._auth.authorize_leases(credential, leases)
+                yield from self._auth.authorize_leases(principal, leases)
             except AccessDenied:
                 return False
         table = self._keyspace.leases
@@ -202,7 +202,7 @@ class Executor:
                 self._alarms.set_members_out_of_disk(entry.disk_alarm.member_ids)
                 return AlarmResponse(header=self._header())
             case "auth":
-                self._auth.apply(entry.auth, entry.credential)
+                self._auth.apply(entry.auth, entry.principal)
                 return AuthStatusResponse(header=self._header())
             case "publish_member":  # a node announces its name and URLs
                 return self._members.publish(entry.publish_member)

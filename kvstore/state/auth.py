@@ -1,6 +1,6 @@
 """The replicated users, roles and tokens, and the authorization of log entries.
 
-A *credential* is a number that says who sent a request and how they proved it. Each user has two: the user's id stands
+A *principal* is a number that says who sent a request and how they proved it. Each user has two: the user's id stands
 for a client certificate, and a second number for the current password. Numbers are never reused, so changing a
 password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old number.
 
@@ -33,8 +33,8 @@ from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
 ANONYMOUS: Final = 0
-INTERNAL_CREDENTIAL: Final = 1
-"""The credential of a node that acts on its own behalf. No client can obtain it."""
+INTERNAL_PRINCIPAL: Final = 1
+"""The principal of a node that acts on its own behalf. No client can obtain it."""
 
 ROOT: Final = "root"
 """The name of the role that may do everything, and of the user that must have it."""
@@ -46,7 +46,7 @@ AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row na
 _CACHE_MAX: Final = 4096
 _QUICK_CHECK_STEPS: Final = 64
 _NODE_COMMANDS: Final = frozenset({"publish_member", "disk_alarm", "open_session", "expire_sessions", "update_leases"})
-"""Commands that only nodes construct, and that therefore carry no credential.
+"""Commands that only nodes construct, and that therefore carry no principal.
 
 "publish_member" announces a node's name and URLs.
 """
@@ -88,7 +88,7 @@ ACCESS_DENIED_MESSAGES: Final = frozenset({NotAuthenticated.message, InvalidToke
 
 
 class User(NamedTuple):
-    """A user. `id` and `password_id` are its credentials."""
+    """A user. `id` and `password_id` are its principals."""
 
     name: str
     id: int
@@ -98,9 +98,9 @@ class User(NamedTuple):
 
 
 class Token(NamedTuple):
-    """The credential that a token stands for, and the token's expiry in Unix time."""
+    """The principal that a token stands for, and the token's expiry in Unix time."""
 
-    credential: int
+    principal: int
     expires_at_s: int
 
 
@@ -123,7 +123,7 @@ class Auth:
         status = rows["status"].get("", {})
         self.is_enabled: bool = status.get("enabled", False)
         self.revision: int = status.get("revision", 1)
-        self._last_credential: int = status.get("last_credential", INTERNAL_CREDENTIAL)
+        self._last_principal: int = status.get("last_credential", INTERNAL_PRINCIPAL)  # its name on disk
         self.users = {name: User(**fields) for name, fields in rows["user"].items()}
         self.roles: dict[str, list[Grant]] = {
             name: [Grant(bytes.fromhex(key), bytes.fromhex(end), kind) for key, end, kind in grants]
@@ -134,59 +134,59 @@ class Auth:
 
     def _reset_caches(self) -> None:
         """Derive these from the users and roles, which change only in `apply`. Nothing else may be remembered."""
-        self._owners = {credential: user for user in self.users.values() for credential in (user.id, user.password_id)}
+        self._owners = {principal: user for user in self.users.values() for principal in (user.id, user.password_id)}
         self._permissions: dict[int, Permissions] = {}
 
     # Authorization
 
-    def user_with_credential(self, credential: int) -> User | None:
-        """Return the user that a credential belongs to, or None if the credential is unknown or revoked."""
-        return self._owners.get(credential)
+    def user_with_principal(self, principal: int) -> User | None:
+        """Return the user that a principal belongs to, or None if the principal is unknown or revoked."""
+        return self._owners.get(principal)
 
-    def permissions(self, credential: int) -> Permissions:
-        """Return what a credential permits now, which is everything while authentication is disabled.
+    def permissions(self, principal: int) -> Permissions:
+        """Return what a principal permits now, which is everything while authentication is disabled.
 
         Raises:
-            AccessDenied: If the credential is anonymous or revoked.
+            AccessDenied: If the principal is anonymous or revoked.
         """
-        if not self.is_enabled or credential == INTERNAL_CREDENTIAL:
+        if not self.is_enabled or principal == INTERNAL_PRINCIPAL:
             return UNRESTRICTED
-        if (permissions := self._permissions.get(credential)) is None:
-            if (user := self._owners.get(credential)) is None:
-                raise self.denial(credential)
+        if (permissions := self._permissions.get(principal)) is None:
+            if (user := self._owners.get(principal)) is None:
+                raise self.denial(principal)
             if ROOT in user.roles:
                 permissions = UNRESTRICTED
             else:
                 permissions = Permissions([grant for role in user.roles for grant in self.roles[role]])
             if len(self._permissions) >= _CACHE_MAX:
                 self._permissions.clear()
-            self._permissions[credential] = permissions
+            self._permissions[principal] = permissions
         return permissions
 
-    def check(self, credential: int, request: Message | Footprint) -> None:
-        """Raise `AccessDenied` unless the credential permits the keys that `request` names."""
-        if self.is_enabled and not self.permissions(credential).allows(request):
+    def check(self, principal: int, request: Message | Footprint) -> None:
+        """Raise `AccessDenied` unless the principal permits the keys that `request` names."""
+        if self.is_enabled and not self.permissions(principal).allows(request):
             raise PermissionDenied
 
-    def denial(self, credential: int) -> AccessDenied:
-        """Return the error for a request that the credential does not permit."""
-        if credential in self._owners:
+    def denial(self, principal: int) -> AccessDenied:
+        """Return the error for a request that the principal does not permit."""
+        if principal in self._owners:
             return PermissionDenied()
-        return NotAuthenticated() if credential == ANONYMOUS else InvalidToken()
+        return NotAuthenticated() if principal == ANONYMOUS else InvalidToken()
 
-    def check_get(self, credential: int, key: bytes) -> None:
-        """Raise `AccessDenied` unless the credential permits reading `key`."""
-        if not self.permissions(credential).readable.covers(key):
+    def check_get(self, principal: int, key: bytes) -> None:
+        """Raise `AccessDenied` unless the principal permits reading `key`."""
+        if not self.permissions(principal).readable.covers(key):
             raise PermissionDenied
 
-    def check_root(self, credential: int) -> None:
-        """Raise `AccessDenied` unless the credential has the root role."""
-        if not self.permissions(credential).is_root:
+    def check_root(self, principal: int) -> None:
+        """Raise `AccessDenied` unless the principal has the root role."""
+        if not self.permissions(principal).is_root:
             raise PermissionDenied
 
-    def check_lease(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
-        """Raise `AccessDenied` unless the credential may write all keys of a lease (read them, if `read`)."""
-        permissions = self.permissions(credential)
+    def check_lease(self, principal: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
+        """Raise `AccessDenied` unless the principal may write all keys of a lease (read them, if `read`)."""
+        permissions = self.permissions(principal)
         if permissions.is_root:
             return
         permitted = permissions.readable if read else permissions.writable
@@ -199,25 +199,25 @@ class Auth:
             start = interval.end
             yield 1
 
-    def may_read(self, credential: int, request: Message | Footprint) -> bool:
+    def may_read(self, principal: int, request: Message | Footprint) -> bool:
         """Return whether `check` would pass."""
         try:
-            return self.permissions(credential).allows(request)
+            return self.permissions(principal).allows(request)
         except AccessDenied:
             return False
 
-    def may_get(self, credential: int, keys: Sequence[bytes]) -> bool:
-        """Return whether the credential permits reading all `keys`. Faster than `check_get` for each."""
+    def may_get(self, principal: int, keys: Sequence[bytes]) -> bool:
+        """Return whether the principal permits reading all `keys`. Faster than `check_get` for each."""
         try:
-            permissions = self.permissions(credential)
+            permissions = self.permissions(principal)
         except AccessDenied:
             return False
         return permissions.is_root or permissions.readable.covers_all(keys)
 
-    def may_put(self, credential: int, keys: Sequence[bytes]) -> bool:
-        """Return whether the credential permits puts to all `keys`, assuming that they use no lease or `prev_kv`."""
+    def may_put(self, principal: int, keys: Sequence[bytes]) -> bool:
+        """Return whether the principal permits puts to all `keys`, assuming that they use no lease or `prev_kv`."""
         try:
-            permissions = self.permissions(credential)
+            permissions = self.permissions(principal)
         except AccessDenied:
             return False
         return permissions.is_root or permissions.writable.covers_all(keys)
@@ -227,34 +227,34 @@ class Auth:
         command = entry.WhichOneof("command")
         if command is None or command in _NODE_COMMANDS:
             return  # None is a command from a newer release: the replica stops instead of applying it
-        yield from self.check_in_steps(entry.credential, getattr(entry, command))
+        yield from self.check_in_steps(entry.principal, getattr(entry, command))
 
-    def permits(self, credential: int, request: Any) -> bool | None:
+    def permits(self, principal: int, request: Any) -> bool | None:
         """Return whether `check_in_steps` would pass, or None if that cannot be found out without pausing."""
         try:
-            permissions = self.permissions(credential)
+            permissions = self.permissions(principal)
             if permissions.is_root:
                 return True
             if type(request) is rpc.RangeRequest or (type(request) is rpc.PutRequest and not request.lease):
                 return permissions.allows(request)
             if type(request) is Footprint and len(request.parts) <= _QUICK_CHECK_STEPS and not request.leases:
                 return all(map(permissions.allows, request.parts))
-            for step, _ in enumerate(self.check_in_steps(credential, request)):
+            for step, _ in enumerate(self.check_in_steps(principal, request)):
                 if step == _QUICK_CHECK_STEPS:
                     return None
         except AccessDenied:
             return False
         return True
 
-    def check_in_steps(self, credential: int, request: Any) -> Resumable[None]:
-        """Raise `AccessDenied` unless the credential permits the keys and the leases that `request` names."""
-        permissions, kind = self.permissions(credential), type(request)
+    def check_in_steps(self, principal: int, request: Any) -> Resumable[None]:
+        """Raise `AccessDenied` unless the principal permits the keys and the leases that `request` names."""
+        permissions, kind = self.permissions(principal), type(request)
         if permissions.is_root or (kind is AuthCommand and request.HasField("store_token")):  # every user may log in
             return
         if kind is PutBatch:
             if not permissions.writable.covers_all(request.keys[:]):
                 raise PermissionDenied
-            yield from self.authorize_leases(credential, set(request.leases) - {0})
+            yield from self.authorize_leases(principal, set(request.leases) - {0})
             return
         leases = {request.ID} if kind is rpc.LeaseRevokeRequest else set()
         parts = flatten_txn(request) if kind is rpc.TxnRequest else request.parts if kind is Footprint else (request,)
@@ -266,12 +266,12 @@ class Auth:
             if not count % 8:
                 yield 1  # eight checks cost one work unit
         if leases:
-            yield from self.authorize_leases(credential, leases)
+            yield from self.authorize_leases(principal, leases)
 
-    def authorize_leases(self, credential: int, leases: set[int]) -> Resumable[None]:
-        """Raise `AccessDenied` unless the credential may write all keys of the leases."""
+    def authorize_leases(self, principal: int, leases: set[int]) -> Resumable[None]:
+        """Raise `AccessDenied` unless the principal may write all keys of the leases."""
         for lease_id in sorted(leases):
-            yield from self.check_lease(credential, lease_id)
+            yield from self.check_lease(principal, lease_id)
 
     # Users and roles
 
@@ -287,8 +287,8 @@ class Auth:
             raise AuthRejected("role name not found")
         return self.roles[name]
 
-    def apply(self, command: AuthCommand, credential: int) -> None:
-        """Execute an authorized command that was sent with `credential`.
+    def apply(self, command: AuthCommand, principal: int) -> None:
+        """Execute an authorized command that was sent with `principal`.
 
         Raises:
             RequestRejected: If the command is invalid in the current state. Nothing has changed then.
@@ -299,7 +299,7 @@ class Auth:
             case None:
                 raise UnknownCommand("the log contains an unknown auth command")
             case "store_token":
-                self._store_token(command.store_token, credential)
+                self._store_token(command.store_token, principal)
                 return
             case "enable":
                 self._enable()
@@ -317,7 +317,7 @@ class Auth:
                 self.revision += 1
         self._reset_caches()
         valid = self._owners if self.is_enabled else {}
-        self._drop_tokens([digest for digest, token in self.tokens.items() if token.credential not in valid])
+        self._drop_tokens([digest for digest, token in self.tokens.items() if token.principal not in valid])
         self._write_status()
 
     def _enable(self) -> None:
@@ -335,8 +335,8 @@ class Auth:
                 if name in self.users:
                     raise AuthRejected("user name already exists")
                 self._check_users_and_roles_size()
-                self._last_credential += 1
-                user = User(name, id=self._last_credential, password_id=0, password_hash=None, roles=[])
+                self._last_principal += 1
+                user = User(name, id=self._last_principal, password_id=0, password_hash=None, roles=[])
                 AUTHORS.write(self._connection, [(user.id, name)])
                 self._set_password(user, None if request.options.no_password else request.hashedPassword)
             case rpc.AuthUserDeleteRequest(name=name):
@@ -396,8 +396,8 @@ class Auth:
             )
 
     def _set_password(self, user: User, password_hash: str | None) -> None:
-        self._last_credential += 1
-        self._put_user(user._replace(password_id=self._last_credential, password_hash=password_hash))
+        self._last_principal += 1
+        self._put_user(user._replace(password_id=self._last_principal, password_hash=password_hash))
 
     def _revoke_role(self, user: User, role: str) -> None:
         if role not in user.roles:
@@ -406,18 +406,18 @@ class Auth:
 
     # Tokens
 
-    def _store_token(self, command: StoreToken, credential: int) -> None:
+    def _store_token(self, command: StoreToken, principal: int) -> None:
         if not self.is_enabled:
             raise AuthRejected("authentication is not enabled")
         tokens, now_s, new_digest = self.tokens, command.now_s, command.token_hash.hex()
         self._drop_tokens([digest for digest, token in tokens.items() if token.expires_at_s <= now_s])
         if len(tokens) >= TOKENS_MAX and new_digest not in tokens:
             # Evict from the user with the most tokens, so that one user's repeated logins lock out nobody else.
-            counts = Counter(token.credential for token in tokens.values())
+            counts = Counter(token.principal for token in tokens.values())
             most_used = max(sorted(counts), key=counts.__getitem__)
-            _, oldest = min((token, digest) for digest, token in tokens.items() if token.credential == most_used)
+            _, oldest = min((token, digest) for digest, token in tokens.items() if token.principal == most_used)
             self._drop_tokens([oldest])
-        tokens[new_digest] = Token(credential, command.expires_at_s)
+        tokens[new_digest] = Token(principal, command.expires_at_s)
         self._write("token", new_digest, tokens[new_digest])
 
     def _drop_tokens(self, digests: list[str]) -> None:
@@ -436,7 +436,7 @@ class Auth:
         self._write("role", name, [(key.hex(), end.hex(), kind) for key, end, kind in grants])
 
     def _write_status(self) -> None:
-        status = {"enabled": self.is_enabled, "revision": self.revision, "last_credential": self._last_credential}
+        status = {"enabled": self.is_enabled, "revision": self.revision, "last_credential": self._last_principal}
         self._write("status", "", status | {"users": len(self.users), "roles": len(self.roles)})
 
     def _write(self, kind: str, name: str, value: object) -> None:

@@ -43,7 +43,7 @@ def split_entry(entry: Entry) -> Iterator[Entry]:
             session=entry.session,
             sequence=min(entry.sequence + index, 2**64 - 1),  # must fit the field; applying rejects it anyway
             acknowledged_below=0 if index else entry.acknowledged_below,
-            credential=entry.credential,
+            principal=entry.principal,
             put=PutRequest(key=key, value=value, lease=puts.leases[index] if puts.leases else 0),
         )
 

@@ -314,14 +314,14 @@ class StoreReader:
         pairs = self.range(RangeRequest(key=key, revision=self.compacted_revision, keys_only=True)).kvs
         return bool(pairs) and pairs[0].mod_revision < since
 
-    def stamps_in_steps(self, credential: int, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
+    def stamps_in_steps(self, principal: int, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
         """Return the stamp of each (key, revision), or an empty one unless the history has such a change.
 
         Raises:
-            RequestRejected: If `credential` may not read a key.
+            RequestRejected: If `principal` may not read a key.
         """
         for key, _ in changes:
-            self.auth.check_get(credential, key)
+            self.auth.check_get(principal, key)
         return (yield from self._read(self._stamps.find(changes)))
 
     def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
@@ -359,17 +359,17 @@ class StoreReader:
         """Run `Leases.ids_by_expiry`."""
         return self._read(self.leases.ids_by_expiry())
 
-    def authorize_in_steps(self, credential: int, request: object) -> Resumable[None]:
+    def authorize_in_steps(self, principal: int, request: object) -> Resumable[None]:
         """Run `Auth.check_in_steps`."""
-        return self._read(self.auth.check_in_steps(credential, request))
+        return self._read(self.auth.check_in_steps(principal, request))
 
-    def authorize_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
+    def authorize_lease_in_steps(self, principal: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Check that a user may write all keys of a lease, or read them if `read` is set.
 
         Raises:
             RequestRejected: If access is denied.
         """
-        return self._read(self.auth.check_lease(credential, lease_id, read=read))
+        return self._read(self.auth.check_lease(principal, lease_id, read=read))
 
     def session_token_hash(self, session: int) -> bytes:
         """Return the hash of the secret needed to resume the session, or empty bytes if it cannot be resumed."""

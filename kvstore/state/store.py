@@ -41,7 +41,7 @@ from kvproto.command_pb2 import AuthCommand, CommandBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, KeyValue
 
 from kvstore.state.apply import Executor
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.database.checkpointer import Checkpointer
 from kvstore.state.database.connection import Database
 from kvstore.state.database.schema import (
@@ -542,5 +542,5 @@ class Store(StoreMaintainer):
         """Create another system's users and roles, outside the log, and commit."""
         self._begin_writing()
         for command in commands:
-            self.auth.apply(command, INTERNAL_CREDENTIAL)
+            self.auth.apply(command, INTERNAL_PRINCIPAL)
         self.commit_to_sqlite(NOTHING_UNLOGGED)

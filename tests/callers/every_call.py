@@ -32,7 +32,7 @@ from kvstore.api.frontend import Frontend
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.registry import SESSION_PATH
 from kvstore.net.http2 import frames
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry, get, grant, put, txn, txn_is_readonly
@@ -161,9 +161,9 @@ class Node:
         self._skipped_s += self.clock_step_s
         return time.perf_counter() + self._skipped_s
 
-    async def write(self, *entries: Entry, credential: int = INTERNAL_CREDENTIAL) -> None:
+    async def write(self, *entries: Entry, principal: int = INTERNAL_PRINCIPAL) -> None:
         for one in entries:
-            one.credential = credential
+            one.principal = principal
         results = await self.node.write_all(entries)
         assert not [result for result in results if isinstance(result, Rejection)]
 
@@ -176,7 +176,7 @@ class Node:
             return
         value = bytes(large_bytes)
         await self.write(entry(DeleteRangeRequest(**_RANGE)))
-        await self.write(entry(put(KEY, value)), credential=store.auth.users[USER].password_id)
+        await self.write(entry(put(KEY, value)), principal=store.auth.users[USER].password_id)
         if store.leases.get(1) is None:
             keys = [(b"leased%d" % n).ljust(1024, b"x") for n in range(large_bytes // 1024)]
             puts = {"keys": keys, "values": [b""] * len(keys), "leases": [1] * len(keys)}
@@ -188,13 +188,13 @@ class Node:
         """Remove the keys and the lease that the calls name."""
         await self.node.write_all(
             [
-                entry(one, credential=INTERNAL_CREDENTIAL)
+                entry(one, principal=INTERNAL_PRINCIPAL)
                 for one in (DeleteRangeRequest(**_RANGE), LeaseRevokeRequest(ID=1))
             ]
         )
 
     async def revoke_login(self) -> None:
-        await self.node.write_all([Entry(auth={"user_delete": {"name": USER}}, credential=INTERNAL_CREDENTIAL)])
+        await self.node.write_all([Entry(auth={"user_delete": {"name": USER}}, principal=INTERNAL_PRINCIPAL)])
 
     async def _add_users_and_log_in(self) -> None:
         methods, auth = self.frontend._dispatcher.methods, self.node.store.auth
@@ -209,7 +209,7 @@ class Node:
             {"user_grant_role": {"user": "root", "role": "root"}},
             {"enable": {}},
         ]
-        await self.node.write_all([Entry(auth=change, credential=INTERNAL_CREDENTIAL) for change in changes])
+        await self.node.write_all([Entry(auth=change, principal=INTERNAL_PRINCIPAL) for change in changes])
         login = AuthenticateRequest(name=USER, password=_PASSWORD)
         self._token = (await methods["/etcdserverpb.Auth/Authenticate"].handler(login, Context())).token
         self._auth_revision = auth.revision

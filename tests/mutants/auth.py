@@ -96,7 +96,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "authorizes only the first key of a put batch",
-        Edit(Executor._apply_put_batch, "entry.credential, keys", "entry.credential, keys[:1]"),
+        Edit(Executor._apply_put_batch, "entry.principal, keys", "entry.principal, keys[:1]"),
         test=f"{_STATE_TESTS}::test_put_batch_is_checked_key_by_key",
     ),
     Mutant(
@@ -116,7 +116,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "believes the identity in a client's entry",
-        Edit(Pipeline._entry, "entry.credential = ", "entry.credential = entry.credential or "),
+        Edit(Pipeline._entry, "entry.principal = ", "entry.principal = entry.principal or "),
         test=f"{_API_TESTS}::test_session_ignores_a_claimed_identity",
     ),
     Mutant(

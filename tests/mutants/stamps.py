@@ -28,7 +28,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "shows the author of a key that the caller may not read",
-        Edit(Store.stamps_in_steps, "self.auth.check_get(credential, key)", "pass"),
+        Edit(Store.stamps_in_steps, "self.auth.check_get(principal, key)", "pass"),
         test=f"{_STATE}::test_stamps_need_permission_to_read_the_key",
     ),
 )

@@ -17,21 +17,19 @@ from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
-_REMEMBERED_CHECK: Final = """writers, permissions = vars(self).setdefault("_writers", {}), self.permissions(credential)
+_REMEMBERED_CHECK: Final = """writers, permissions = vars(self).setdefault("_writers", {}), self.permissions(principal)
         if writers.get(lease_id) is not permissions:
-            yield from self.check_lease(credential, lease_id)
+            yield from self.check_lease(principal, lease_id)
         writers[lease_id] = permissions"""
 
 _EDITS: Final = {
     "remembers who may write the keys of a lease": Edit(
-        Auth.authorize_leases, "yield from self.check_lease(credential, lease_id)", _REMEMBERED_CHECK
+        Auth.authorize_leases, "yield from self.check_lease(principal, lease_id)", _REMEMBERED_CHECK
     ),
     "remembers permissions after a change of roles": Edit(
         Auth._reset_caches, "Permissions] = {}", 'Permissions] = vars(self).get("_permissions", {})'
     ),
-    "forgets the last credential at a restart": Edit(
-        Auth._write_status, "self._last_credential", "INTERNAL_CREDENTIAL"
-    ),
+    "forgets the last principal at a restart": Edit(Auth._write_status, "self._last_principal", "INTERNAL_PRINCIPAL"),
     "keeps dropped tokens on disk": Edit(Auth._drop_tokens, 'self._write("token", digest, None)', "pass"),
     "remembers a lease's old deadline": Edit(LeaseTable._start, "self._cache[lease_id] = row", "pass"),
     "remembers a lease that has ended": Edit(LeaseTable.remove, "self._cache.pop(lease_id, None)", "pass"),

@@ -1,6 +1,6 @@
 """Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas.
 
-A log entry's `credential` is its sender's user id or, after a password login, the id of that password. `enable_auth`
+A log entry's `principal` is its sender's user id or, after a password login, the id of that password. `enable_auth`
 lets alice write under a/ and bob under b/. `store.get` returns a tuple that starts with the key's value.
 """
 
@@ -43,20 +43,20 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     stale = any_follower(world)
     store = world.machines[leader].store
     alice, bob = (store.auth.users[name].password_id for name in ("alice", "bob"))
-    submit(world, stale, Entry(put=put(b"a/1", b"before"), credential=alice))
+    submit(world, stale, Entry(put=put(b"a/1", b"before"), principal=alice))
     wait(world, lambda: world.machines[stale].store.revision == 2)
     world.isolate(stale)
     revocation, _error = REVOCATIONS[kind]  # a log entry that revokes alice's permission or changes her password
     submit(world, leader, revocation)
     for _ in range(100):  # the log moves on, so the node learns of the revocation from a snapshot
-        submit(world, leader, Entry(put=put(b"b/1"), credential=bob))
+        submit(world, leader, Entry(put=put(b"b/1"), principal=bob))
         world.run_for(0.1)
     assert world.machines[stale].store.auth.revision < store.auth.revision
     submit(
         world,
         stale,
-        Entry(put=put(b"a/1", b"after"), credential=alice),
-        Entry(put=put(b"b/2", b"done"), credential=bob),
+        Entry(put=put(b"a/1", b"after"), principal=alice),
+        Entry(put=put(b"b/2", b"done"), principal=bob),
     )
 
     world.heal()
@@ -78,22 +78,22 @@ def test_leader_still_expires_leases_and_compacts() -> None:
     submit(
         world,
         leader,
-        Entry(lease_grant=grant(lease_id=7, ttl_s=2), credential=alice),
-        Entry(put=put(b"a/1", lease=7), credential=alice),
+        Entry(lease_grant=grant(lease_id=7, ttl_s=2), principal=alice),
+        Entry(put=put(b"a/1", lease=7), principal=alice),
     )
     wait(world, lambda: store.revision == 3 and store.compacted_revision >= 2)
 
 
 def submit_write(world: World, node_id: int, request: Request) -> None:
-    """Submit a request if it is a write, with its user's credential as found in the node's possibly stale state."""
+    """Submit a request if it is a write, with its user's principal as found in the node's possibly stale state."""
     # The RPC AuthUserAdd, for example, is the field user_add.
     name = "_".join(re.findall("[A-Z][a-z]+", request.method.removeprefix("Auth"))).lower()
     user = world.machines[node_id].store.auth.users.get(request.user)
-    credential = ANONYMOUS if user is None else user.password_id
+    principal = ANONYMOUS if user is None else user.password_id
     if name in AuthCommand.DESCRIPTOR.fields_by_name:
-        submit(world, node_id, Entry(auth={name: request.fields}, credential=credential))
+        submit(world, node_id, Entry(auth={name: request.fields}, principal=principal))
     elif name in Entry.DESCRIPTOR.fields_by_name:
-        submit(world, node_id, Entry(**{name: request.fields}, credential=credential))
+        submit(world, node_id, Entry(**{name: request.fields}, principal=principal))
 
 
 @pytest.mark.slow

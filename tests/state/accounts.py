@@ -2,12 +2,12 @@
 
 from kvproto.command_pb2 import AuthCommand, Entry
 
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 
 
 def auth_entry(**change) -> Entry:
     """Return an auth command that needs no permission, as if a node itself had sent it."""
-    return Entry(auth=AuthCommand(**change), credential=INTERNAL_CREDENTIAL)
+    return Entry(auth=AuthCommand(**change), principal=INTERNAL_PRINCIPAL)
 
 
 def permit(role: str, kind: str, key: bytes, range_end: bytes = b"") -> Entry:

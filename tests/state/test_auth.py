@@ -1,6 +1,6 @@
 """Authorization of log entries, and the storage of users, roles and tokens.
 
-An entry's *credential* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
+An entry's *principal* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
 after a password login. An entry with the `session` and `sequence` of an earlier one is a retry. `auth_entry` builds an
 entry that changes users, roles or tokens and needs no permission. `grant` and `revoke` act on leases, whereas
 `REVOCATIONS` holds entries that take away the user alice's access, each with the error that she then gets.
@@ -51,7 +51,7 @@ def store_with_auth(*more: Entry) -> Store:
 
 
 def outcome(store: Store, user: str, command) -> str:
-    return getattr(run(store, command, credential=store.auth.users[user].password_id), "message", "ok")
+    return getattr(run(store, command, principal=store.auth.users[user].password_id), "message", "ok")
 
 
 def log_in(store: Store, user: str, token: bytes, now_s: int = 0) -> None:
@@ -96,7 +96,7 @@ def test_other_commands_need_root():
 def test_put_batch_is_checked_key_by_key():
     store = store_with_auth(Entry(open_session=OpenRetrySession()))
     puts = PutBatch(keys=[b"a/1", b"b/1", b"w/1"], values=[b""] * 3)
-    result = run(store, puts, session=1, sequence=1, credential=store.auth.users["alice"].id)
+    result = run(store, puts, session=1, sequence=1, principal=store.auth.users["alice"].id)
     assert list(result.revisions) == [2, 0, 3]  # 0: rejected
     assert result.rejections[1].message == DENIED
 
@@ -107,7 +107,7 @@ def test_put_batch_cannot_use_a_lease_with_a_forbidden_key():
     steps = (("alice", b"a/1", [2, 3]), ("root", b"secret", [4, 5]), ("alice", b"a/2", [6, 0]))  # 0: rejected
     for number, (user, key, revisions) in enumerate(steps):
         puts = PutBatch(keys=[b"a/0", key], values=[b"", b""], leases=[0, 7])
-        result = run(store, puts, session=1, sequence=1 + 2 * number, credential=store.auth.users[user].id)
+        result = run(store, puts, session=1, sequence=1 + 2 * number, principal=store.auth.users[user].id)
         assert list(result.revisions) == revisions
     assert result.rejections[1].message == DENIED
 
@@ -147,7 +147,7 @@ def test_check_of_a_lease_costs_one_step_per_permitted_interval():
 def test_retry_keeps_its_result_after_a_revocation():
     for revocation, error in REVOCATIONS.values():
         store = store_with_auth(Entry(open_session=OpenRetrySession()))
-        sender = {"session": 1, "credential": store.auth.users["alice"].password_id}
+        sender = {"session": 1, "principal": store.auth.users["alice"].password_id}
         first = run(store, put(b"a/1"), sequence=1, **sender)
         apply_batches(store, batch(revocation))
         assert run(store, put(b"a/1"), sequence=1, **sender) == first
@@ -160,8 +160,8 @@ def test_new_user_does_not_inherit_the_logins_of_a_deleted_user_of_that_name():
     apply_batches(store, batch(auth_entry(user_delete={"name": "nobody"})))
     store = crash_and_reopen(store)
     apply_batches(store, batch(auth_entry(user_add={"name": "nobody"})))
-    for credential in (old.id, old.password_id):
-        assert run(store, grant(1), credential=credential).message == INVALID_TOKEN
+    for principal in (old.id, old.password_id):
+        assert run(store, grant(1), principal=principal).message == INVALID_TOKEN
 
 
 def test_restart_keeps_everything_and_restore_drops_tokens():
@@ -227,7 +227,7 @@ def test_user_without_a_password_does_not_get_one_by_a_change():
 
 def test_quick_check_gives_no_verdict_on_what_takes_long():
     store = store_with_auth()
-    run(store, grant(7), credential=auth.INTERNAL_CREDENTIAL)
+    run(store, grant(7), principal=auth.INTERNAL_PRINCIPAL)
     alice = store.auth.users["alice"].password_id
     assert store.auth.permits(alice, PutBatch(keys=[b"a/1", b"w/1"], leases=[7, 0])) is True
     assert store.auth.permits(alice, PutBatch(keys=[b"a/1", b"r/1"])) is False

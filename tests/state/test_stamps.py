@@ -6,7 +6,7 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, UpdateLeases
 from kvproto.etcd.rpc_pb2 import CompactionRequest, KeyValue
 
-from kvstore.state.auth import INTERNAL_CREDENTIAL, PermissionDenied
+from kvstore.state.auth import INTERNAL_PRINCIPAL, PermissionDenied
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.resumable import finish
 from kvstore.state.stamps import Stamp
@@ -30,12 +30,12 @@ def apply_at(store: Store, time_ms: int, *entries: Entry, resets_time: bool = Fa
     apply_batches(store, CommandBatch(origin={"time_ms": time_ms, "resets_time": resets_time}, entries=entries))
 
 
-def put(key: bytes = b"k", credential: int = 0, lease: int = 0) -> Entry:
-    return Entry(put={"key": key, "lease": lease}, credential=credential)
+def put(key: bytes = b"k", principal: int = 0, lease: int = 0) -> Entry:
+    return Entry(put={"key": key, "lease": lease}, principal=principal)
 
 
-def stamps(store: Store, *changes: tuple[bytes, int], credential: int = INTERNAL_CREDENTIAL) -> list[Stamp]:
-    return finish(store.stamps_in_steps(credential, changes))
+def stamps(store: Store, *changes: tuple[bytes, int], principal: int = INTERNAL_PRINCIPAL) -> list[Stamp]:
+    return finish(store.stamps_in_steps(principal, changes))
 
 
 def times(store: Store) -> list[int]:
@@ -73,7 +73,7 @@ def test_author_is_the_user_or_the_cause_and_outlives_the_user() -> None:
     apply_at(store, 1000, put(lease=7), *enable_auth())
     alice, bob = (store.auth.users[name].password_id for name in ("alice", "bob"))
     session = Entry(open_session={"number": 1})
-    puts = Entry(put_batch={"keys": [b"b/1", b"b/2"], "values": [b"", b""]}, credential=bob, session=1, sequence=1)
+    puts = Entry(put_batch={"keys": [b"b/1", b"b/2"], "values": [b"", b""]}, principal=bob, session=1, sequence=1)
     apply_at(store, 2000, session, put(b"a/1", alice), puts, auth_entry(user_delete={"name": "alice"}))
     let_leases_become_due(store)
     apply_at(store, 3000, Entry(update_leases=UpdateLeases(expire=[7])))
@@ -94,9 +94,9 @@ def test_stamps_need_permission_to_read_the_key() -> None:
     apply_at(store, 1000, *enable_auth())
     alice, bob = (store.auth.users[name].id for name in ("alice", "bob"))
     apply_at(store, 2000, put(b"a/1", alice), put(b"b/1", bob), put(b"a/1", alice))
-    assert stamps(store, (b"a/1", 2), (b"a/1", 3), credential=alice) == [(2000, "alice"), Stamp()]
+    assert stamps(store, (b"a/1", 2), (b"a/1", 3), principal=alice) == [(2000, "alice"), Stamp()]
     with pytest.raises(PermissionDenied):
-        stamps(store, (b"a/1", 2), (b"b/1", 3), credential=alice)
+        stamps(store, (b"a/1", 2), (b"b/1", 3), principal=alice)
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
-It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
+It sets `Context.principal`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
 which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked later,
 before a handler looks at any data, and again against the very state that it reads or changes.
 
@@ -32,7 +32,7 @@ from kvstore.callers import Account
 from kvstore.state.auth import (
     ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
-    INTERNAL_CREDENTIAL,
+    INTERNAL_PRINCIPAL,
     AccessDenied,
     InvalidToken,
     PermissionDenied,
@@ -121,7 +121,7 @@ class AuthInterceptor(Service):
         assert method.policy is Policy.USER
         context.audit, context.policy = partial(self._record, method), method.policy
         try:
-            if not context.credential:  # otherwise the calls have logged in, and the pipeline authorizes each
+            if not context.principal:  # otherwise the calls have logged in, and the pipeline authorizes each
                 await self._enforce_policy(method.policy, context)
             await self._check_leader_and_cluster_id(context)
         except ApiError as error:
@@ -143,7 +143,7 @@ class AuthInterceptor(Service):
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:
                     if needs_root:
-                        self._backend.store.auth.check_root(context.credential)
+                        self._backend.store.auth.check_root(context.principal)
                     yield response
                     del response  # or an idle stream would keep it, uncounted
         except ApiError as error:
@@ -151,11 +151,11 @@ class AuthInterceptor(Service):
             raise
 
     async def _while_authenticated(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
-        """Yield a stream's requests for as long as its credential and its token are valid."""
+        """Yield a stream's requests for as long as its principal and its token are valid."""
         token = find_token(context)
         async for request in requests:
             if (auth := self._backend.store.auth).is_enabled:
-                auth.permissions(context.credential)  # raises if the login was revoked
+                auth.permissions(context.principal)  # raises if the login was revoked
                 if token and self._tokens.validate_and_renew(token) is None:
                     # A watch stream outlives its token until the client tries to create another watch.
                     if type(request) is not rpc.WatchRequest:
@@ -167,8 +167,8 @@ class AuthInterceptor(Service):
             del request
 
     async def _enforce_policy(self, policy: Policy, context: Context) -> None:
-        """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""
-        if policy is Policy.PUBLIC or context.credential == INTERNAL_CREDENTIAL:  # the node's own calls
+        """Set the context's principal, and raise `ApiError` unless it satisfies the policy."""
+        if policy is Policy.PUBLIC or context.principal == INTERNAL_PRINCIPAL:  # the node's own calls
             return
         # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
@@ -181,32 +181,32 @@ class AuthInterceptor(Service):
         else:
             # While auth is off, `_identify` treats an unknown token as anonymous. A token includes the log position at
             # which it was issued, which shows whether auth may have been enabled by an entry that this node lacks.
-            if context.credential or not token or not self._tokens.is_newer_than_local_state(token):
+            if context.principal or not token or not self._tokens.is_newer_than_local_state(token):
                 return
             await self._catch_up(context)
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:
-        """Set the credential from the local state, or raise `AccessDenied`. A token overrides a certificate."""
+        """Set the principal from the local state, or raise `AccessDenied`. A token overrides a certificate."""
         auth = self._backend.store.auth
         if token:
-            user = auth.user_with_credential(credential := self._tokens.validate_and_renew(token) or ANONYMOUS)
+            user = auth.user_with_principal(principal := self._tokens.validate_and_renew(token) or ANONYMOUS)
         else:
             user = auth.users.get(context.caller.common_name)
-            credential = ANONYMOUS if user is None else user.id
-        context.credential, context.user = credential, "" if user is None else user.name
+            principal = ANONYMOUS if user is None else user.id
+        context.principal, context.user = principal, "" if user is None else user.name
         if not auth.is_enabled:
             return
         if user is None and (token or context.caller.common_name):
             raise InvalidToken if token else PermissionDenied
         # `permissions` is called for every policy, because it raises if the caller is anonymous.
-        if not auth.permissions(credential).is_root and policy is Policy.ROOT:
+        if not auth.permissions(principal).is_root and policy is Policy.ROOT:
             raise PermissionDenied
 
     def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:
         event: Event = "denied" if outcome in ACCESS_DENIED_MESSAGES else "admin"
         if event == "admin" and isinstance(request, _POLLS):
-            poll = (method.name, context.credential, outcome)
+            poll = (method.name, context.principal, outcome)
             if self._last_polls.get(context.account) == poll:
                 return
             self._last_polls[context.account] = poll

@@ -17,7 +17,7 @@ from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.passwords import hash_password
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError
-from kvstore.state.auth import INTERNAL_CREDENTIAL, ROOT
+from kvstore.state.auth import INTERNAL_PRINCIPAL, ROOT
 
 logger = logging.getLogger(__name__)
 
@@ -54,9 +54,9 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
         try:
             await backend.wait_for_read_index()
             if ROOT in backend.store.auth.users:
-                # INTERNAL_CREDENTIAL is the node's own identity, which passes every permission check.
+                # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.
                 await backend.write(
-                    Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL_CREDENTIAL)
+                    Entry(auth=AuthCommand(reset_root_password=password_hash), principal=INTERNAL_PRINCIPAL)
                 )
                 audit.record(event="admin", method="ResetRootPassword", outcome="ok")
                 logger.warning("reset the root password")

@@ -44,9 +44,9 @@ class AuthService(Pipeline):
         for _attempt in range(2):
             user = await self._with_deadline(self._verify_login(request, context), context)
             try:
-                # A caller's `credential` is the id that identifies it in permission checks. Each new password gets a
+                # A caller's `principal` is the id that identifies it in permission checks. Each new password gets a
                 # new id, so a password change invalidates the tokens issued before it.
-                token = await self._tokens.issue(replace(context, credential=user.password_id))
+                token = await self._tokens.issue(replace(context, principal=user.password_id))
                 return rpc.AuthenticateResponse(header=self._header(), token=token)
             except ApiError as error:
                 if error.code != InvalidToken.code:  # otherwise the password has changed, and this node now knows that
@@ -145,8 +145,8 @@ class AuthService(Pipeline):
 
         def check() -> None:
             auth = self._backend.store.auth
-            if (caller := auth.user_with_credential(context.credential)) is None or not is_own(caller):
-                auth.check_root(context.credential)
+            if (caller := auth.user_with_principal(context.principal)) is None or not is_own(caller):
+                auth.check_root(context.principal)
 
         def build() -> ResponseT:
             check()

@@ -37,29 +37,29 @@ class TokenProvider(Pipeline):
         self._renewals: dict[str, asyncio.Task[None]] = {}
 
     async def issue(self, context: Context) -> str:
-        """Replicate a new token for the context's credential and return it, or raise `ApiError`."""
+        """Replicate a new token for the context's principal and return it, or raise `ApiError`."""
         secret = secrets.token_hex(16)
         await self._store(_digest(secret), context)
         return f"{secret}.{self._backend.store.applied_end}"
 
     def validate_and_renew(self, token: str) -> int | None:
-        """Return the token's credential and keep the token alive, or return None if it is not valid on this node."""
+        """Return the token's principal and keep the token alive, or return None if it is not valid on this node."""
         digest = _digest(token.partition(".")[0])
         found = self._backend.store.auth.tokens.get(digest)
         if found is None or (remaining_s := found.expires_at_s - time.time()) <= 0:
             return None
         if remaining_s < self._ttl_s and digest not in self._renewals:
-            self._renewals[digest] = asyncio.create_task(self._renew(digest, found.credential))
-        return found.credential
+            self._renewals[digest] = asyncio.create_task(self._renew(digest, found.principal))
+        return found.principal
 
     def is_newer_than_local_state(self, token: str) -> bool:
         """Return whether the token claims to be newer than this node's state."""
         match = _TOKEN_FORMAT.fullmatch(token)
         return match is not None and int(match[1]) > self._backend.store.applied_end
 
-    async def _renew(self, digest: str, credential: int) -> None:
+    async def _renew(self, digest: str, principal: int) -> None:
         with suppress(ApiError):  # the next use tries again
-            await self._store(digest, Context(credential=credential))
+            await self._store(digest, Context(principal=principal))
         del self._renewals[digest]
 
     async def _store(self, digest: str, context: Context) -> None:

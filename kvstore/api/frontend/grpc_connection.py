@@ -25,7 +25,7 @@ from kvstore.api.frontend.admission import (
     must_wait_to_parse,
 )
 from kvstore.api.frontend.unary import CALL_BYTES, Call, CallGroup
-from kvstore.callers import TASK_BYTES, Account, Holding
+from kvstore.callers import TASK_BYTES, Account, Reservation
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     Calls,
@@ -74,7 +74,7 @@ class _StreamCall(StreamWriter):
         self._messages: deque[bytes] = deque()
         self._dispatcher = dispatcher
         self._account = account
-        self._requests = Holding(account)  # what the connection does not count: objects, and the parsed request
+        self._requests = Reservation(account)  # what the connection does not count: objects, and the parsed request
         self.parsed_bytes = 0
         self._half_closed = self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None
@@ -138,7 +138,7 @@ class _StreamCall(StreamWriter):
             async for response in responses:
                 if isinstance(response, Message):
                     encoded = response.SerializeToString()
-                    with closing(Holding(self._account, 2 * len(encoded))):  # the connection counts only its own copy
+                    with closing(Reservation(self._account, 2 * len(encoded))):  # the connection counts only its copy
                         await self.send(encoded)
                     del encoded
                 else:

@@ -219,7 +219,7 @@ class CallGroup:
         self._awaited_count -= 1
         self._dispatcher.requests_in_flight -= 1
         own = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
-        own.context.credential, own.context.user = self.context.credential, self.context.user
+        own.context.principal, own.context.user = self.context.principal, self.context.user
         own._measurement = self._measurement.take_one(own.context)
         own.add(call)
         return True

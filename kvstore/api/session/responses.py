@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import PutResponse, TxnResponse
 from kvproto.session_pb2 import Error, ReadResponse, ServerBatch, WriteResponse
 
-from kvstore.callers import Account, Holding
+from kvstore.callers import Account, Reservation
 from kvstore.state.errors import ResponseDropped
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import split_result
@@ -31,7 +31,7 @@ class ResponseBuffer:
     """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake_sender`."""
 
     def __init__(self, account: Account) -> None:
-        self._holding = Holding(account)
+        self._reservation = Reservation(account)
         self.batch = ServerBatch()
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
         self.read_response_bytes = self.write_response_bytes = 0
@@ -41,7 +41,7 @@ class ResponseBuffer:
     def wake_sender(self) -> None:
         """Wake the task that sends the responses, and count them against the account."""
         copies_bytes = 2 * min(self.read_response_bytes, UNSENT_READ_BYTES_MAX)  # that sending them will make
-        self._holding.set(self.read_response_bytes + self.write_response_bytes + copies_bytes)
+        self._reservation.set(self.read_response_bytes + self.write_response_bytes + copies_bytes)
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:
@@ -73,7 +73,7 @@ class ResponseBuffer:
         taken = self.batch, self._encoded_ranges
         self.batch, self._encoded_ranges = ServerBatch(), []
         self.read_response_bytes = self.write_response_bytes = 0
-        self._holding.set(0)
+        self._reservation.set(0)
         self._drained.set()
         return taken
 

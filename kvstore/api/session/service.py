@@ -95,7 +95,7 @@ class SessionService(SessionPipeline):
         if request.cluster_id:
             self._check_cluster_id(request.cluster_id)
         # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.
-        self._backend.store.auth.permissions(context.credential)
+        self._backend.store.auth.permissions(context.principal)
         if not self._owns_session(request, context):
             raise ApiError(
                 Code.NOT_FOUND,
@@ -104,7 +104,7 @@ class SessionService(SessionPipeline):
             )
 
     def _user_id(self, context: Context) -> bytes:
-        user = self._backend.store.auth.user_with_credential(context.credential)
+        user = self._backend.store.auth.user_with_principal(context.principal)
         return b"" if user is None else user.id.to_bytes(8)
 
     def _owns_session(self, request: Open, context: Context) -> bool:

@@ -25,7 +25,7 @@ from kvstore.api.pipeline import PART_UNITS, Pipeline
 from kvstore.api.request import Request
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
-from kvstore.callers import Holding, Ticket, write_units
+from kvstore.callers import Reservation, Ticket, write_units
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.put_batch import count_requests, split_entry, split_result
 from kvstore.state.results import PutBatchResult, Rejection, Result
@@ -100,7 +100,7 @@ class SessionStream:
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
         self._has_sent_leader_urls = False
         self._window = context.account.scheduler.writes
-        self._holding = Holding(context.account)
+        self._reservation = Reservation(context.account)
         self._reader = context.account.spawn(self._receive(batches))
         self._reader.add_done_callback(lambda _: self.buffer.wake_sender())  # so that the responses end or fail too
 
@@ -165,7 +165,7 @@ class SessionStream:
                 write.audit(PermissionDenied.message)
             write.measurement.end(write.count, Code.CANCELLED)
         self._pending.clear()
-        self._holding.set(0)
+        self._reservation.set(0)
         self.buffer.wake_sender()
 
     async def wait_closed(self) -> None:
@@ -202,7 +202,7 @@ class SessionStream:
         self.buffer.wake_sender()
 
     def _count_writes(self) -> None:
-        self._holding.set(2 * self._write_bytes_in_flight + _WRITE_BYTES * len(self._pending))
+        self._reservation.set(2 * self._write_bytes_in_flight + _WRITE_BYTES * len(self._pending))
 
     async def _receive(self, batches: AsyncIterator[ClientBatch]) -> None:
         """Process messages until the client half-closes."""

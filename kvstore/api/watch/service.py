@@ -16,7 +16,7 @@ from kvstore.api.errors import ApiError, CannotApply, NoLeader
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.api.watch.hub import WatchHub
-from kvstore.callers import UNMETERED, Holding, drop_tracebacks
+from kvstore.callers import UNMETERED, Reservation, drop_tracebacks
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
@@ -109,7 +109,7 @@ class WatchService(Service):
         self._auth_version = version
         for call in self._calls:
             try:
-                if call.stream.cancel_forbidden(auth.permissions(call.context.credential).readable, _DENIED_REASON):
+                if call.stream.cancel_forbidden(auth.permissions(call.context.principal).readable, _DENIED_REASON):
                     call.context.audit_denial(PermissionDenied.message)
             except AccessDenied as error:
                 call.fail(error)
@@ -155,7 +155,7 @@ class _WatchCall:
         self.context = context
         self._service = service
         self.stream = hub.open(self._deliver, context.account)
-        self._delivered = Holding(context.account)  # the responses that are on their way to the client
+        self._delivered = Reservation(context.account)  # the responses that are on their way to the client
         self._waiter: asyncio.Future[list[bytes] | None] | None = None
         self._error: BaseException | None = None
         self._is_half_closed = False

@@ -19,7 +19,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.types import AcceptorId, Slot, node_id_of
 from kvstore.replica.messages import StateDigest
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.reader import StoreReader
 
@@ -88,10 +88,10 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
 
 def corrupt_alarm_entry(acceptor_id: AcceptorId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
-    # The credential marks the entry as the node's own request, which passes every permission check.
+    # The principal marks the entry as the node's own request, which passes every permission check.
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
     return Entry(
-        credential=INTERNAL_CREDENTIAL,
+        principal=INTERNAL_PRINCIPAL,
         alarm=AlarmRequest(action=action, memberID=node_id_of(acceptor_id), alarm=CORRUPT),
     )
 

@@ -6,7 +6,7 @@ proposes them as log entries, so that all replicas agree whatever their clocks s
 that elections do not put the tasks off. Time without a leader does not count, because clients cannot retry during it.
 A starting node takes the age of the history from its stamps, so that restarts do not put off compaction either.
 
-Entries with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
+Entries with `INTERNAL_PRINCIPAL` are authorized as coming from the node itself rather than from a user.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler
 from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.quota import Quota
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.store import StoreMaintainer
 
 _COMMIT_INTERVAL_S: Final = 0.1
@@ -156,7 +156,7 @@ class MaintenanceScheduler:
         if slot is not None and store.has_session_unused_since(slot):
             commands.append(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))
         if (revision := self.compactor.poll(now, is_leader=self._is_leader)) is not None:
-            commands.append(Entry(credential=INTERNAL_CREDENTIAL, compaction=CompactionRequest(revision=revision)))
+            commands.append(Entry(principal=INTERNAL_PRINCIPAL, compaction=CompactionRequest(revision=revision)))
         return commands
 
     def on_leadership_changed(self, now: float, *, has_leader: bool, is_leader: bool) -> None:

@@ -141,7 +141,7 @@ class Quota:
 def _without_denied(entries: Iterable[Entry], auth: Auth) -> Iterator[Entry]:
     for entry in entries:
         command = entry.WhichOneof("command")
-        if command is None or auth.permits(entry.credential, getattr(entry, command)) is not False:
+        if command is None or auth.permits(entry.principal, getattr(entry, command)) is not False:
             yield entry
         elif command == "put_batch":
             yield from _without_denied(split_entry(entry), auth)

@@ -145,9 +145,9 @@ class SimulatedNode(ClientRequests):
     def call(self, call: Call) -> None:
         """Receive a client's request."""
         user = self.store.auth.users.get(call.user) if self.store.auth.is_enabled else None
-        credential = ANONYMOUS if user is None else user.id
+        principal = ANONYMOUS if user is None else user.id
         if isinstance(call.request, Entry):
-            call.request.credential = credential
+            call.request.principal = principal
         match request := call.request:
             case Entry() if request.session:
                 self._start_to_completion(call, partial(self._write_in_session, request))
@@ -160,9 +160,9 @@ class SimulatedNode(ClientRequests):
             case LeaseKeepAliveRequest():
                 self._start_to_completion(call, partial(self._renew, request.ID))
             case LockRequest():
-                self.start(call, partial(self._locks.lock, request, Context(credential=credential)), call.respond)
+                self.start(call, partial(self._locks.lock, request, Context(principal=principal)), call.respond)
             case UnlockRequest():
-                self.start(call, partial(self._locks.unlock, request, Context(credential=credential)), call.respond)
+                self.start(call, partial(self._locks.unlock, request, Context(principal=principal)), call.respond)
             case _:
                 assert_never(request)
 

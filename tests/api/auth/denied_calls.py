@@ -30,7 +30,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.registry import SESSION_PATH
 from kvstore.net.http2 import frames
-from kvstore.state.auth import ACCESS_DENIED_MESSAGES, INTERNAL_CREDENTIAL
+from kvstore.state.auth import ACCESS_DENIED_MESSAGES, INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
 from tests.api.auth.direct_client import FORGED_TOKENS
 from tests.api.auth.test_routes import ANY_USER
@@ -97,7 +97,7 @@ def is_denial(answer: object) -> bool:
 
 async def write_as_node(node: Backend, *entries: Entry) -> None:
     for entry in entries:
-        entry.credential = INTERNAL_CREDENTIAL
+        entry.principal = INTERNAL_PRINCIPAL
     assert not [result for result in await node.write_all(entries) if isinstance(result, Rejection)]
 
 
@@ -122,7 +122,7 @@ class RawClient:
             permit("reader", "READ", b"\0", b"\0"),
         )
         for name, user in node.store.auth.users.items():
-            self.tokens[name] = await TokenProvider(node, ttl_s=3600).issue(Context(credential=user.password_id))
+            self.tokens[name] = await TokenProvider(node, ttl_s=3600).issue(Context(principal=user.password_id))
             async with self._connection(self._grpc(name, SESSION_PATH, ClientBatch(open={}))) as reader:
                 first = ServerBatch.FromString((await _read_grpc(reader))[0][0])
             opened = first.opened

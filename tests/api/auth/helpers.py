@@ -41,8 +41,8 @@ class SecuredNode(FakeReplica):
         await super().wait_for_read_index()
 
     async def log_in(self, user: str) -> None:
-        credential = self.store.auth.users[user].password_id  # identifies the user and their current password
-        self.tokens[user] = await TokenProvider(self, ttl_s=300).issue(Context(credential=credential))
+        principal = self.store.auth.users[user].password_id  # identifies the user and their current password
+        self.tokens[user] = await TokenProvider(self, ttl_s=300).issue(Context(principal=principal))
 
     def context(self, user: str) -> Context:
         return Context(metadata=[("token", self.tokens[user])])

@@ -1,7 +1,7 @@
 """Permissions on every path to the data, and revocation while streams and calls are open.
 
 alice may read and write a/, read r/ and write w/. bob may read and write b/. The user "" is anonymous, and
-INTERNAL_CREDENTIAL is the node's own identity. The node applies its `unapplied_entries` only when it catches up with
+INTERNAL_PRINCIPAL is the node's own identity. The node applies its `unapplied_entries` only when it catches up with
 the leader.
 """
 
@@ -14,7 +14,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.api import ApiError, Caller, Context
 from kvstore.api.auth.audit import AuditLog
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
 from tests.api.helpers import call_group
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
@@ -110,8 +110,8 @@ async def test_certificate_identifies_a_user_unless_there_is_a_token():
 async def test_session_ignores_a_claimed_identity():
     async with secured_node() as node:
         stream, _ = await open_session(node, "alice")
-        for sequence, claim in enumerate((INTERNAL_CREDENTIAL, node.store.auth.users["root"].id), start=1):
-            batch = await exchange(stream, session_put(sequence, b"b/1", credential=claim))
+        for sequence, claim in enumerate((INTERNAL_PRINCIPAL, node.store.auth.users["root"].id), start=1):
+            batch = await exchange(stream, session_put(sequence, b"b/1", principal=claim))
             assert [write.error.message for write in batch.writes] == [DENIED]
         # Only the leader may propose `update_leases`.
         smuggled = ClientBatch(entries=[Entry(session=1, sequence=3, update_leases={"expire": [7]})])
@@ -196,7 +196,7 @@ async def test_revocation_ends_only_that_users_watch(revocation, error):
         alice, root = node.stream("alice", "Watch"), node.stream("root", "Watch")
         for stream in (alice, root):
             assert not (await exchange(stream, WatchRequest(create_request={"key": b"a/1"}))).canceled
-        node.apply_all([revocation, Entry(put=put(b"a/1"), credential=INTERNAL_CREDENTIAL)])
+        node.apply_all([revocation, Entry(put=put(b"a/1"), principal=INTERNAL_PRINCIPAL)])
         assert await outcome_of(alice.read()) == error
         assert (await root.read()).events
 
@@ -273,7 +273,7 @@ async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
     From that delay, alice could learn the result of comparing a key that she may not read.
     """
     async with secured_node() as node:
-        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 40_000), credential=INTERNAL_CREDENTIAL) for i in range(500)])
+        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 40_000), principal=INTERNAL_PRINCIPAL) for i in range(500)])
 
         async def consults_leader(user: str, guess: bytes) -> bool:
             before, compare = (

@@ -11,7 +11,7 @@ from kvstore.api import Policy
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.console import console_responses
 from kvstore.api.frontend.gateway.probes import PUBLIC_PATHS
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.state.helpers import grant, put
@@ -43,9 +43,9 @@ REQUESTS = ANY_USER | PRIVILEGED
 
 
 def store_secret(node: SecuredNode) -> None:
-    """Write the secret key with lease 7. `INTERNAL_CREDENTIAL` exempts these commands from permission checks."""
-    node.apply(Entry(lease_grant=grant(7), credential=INTERNAL_CREDENTIAL))
-    node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), credential=INTERNAL_CREDENTIAL))
+    """Write the secret key with lease 7. `INTERNAL_PRINCIPAL` exempts these commands from permission checks."""
+    node.apply(Entry(lease_grant=grant(7), principal=INTERNAL_PRINCIPAL))
+    node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), principal=INTERNAL_PRINCIPAL))
 
 
 async def test_every_rpc_is_listed():

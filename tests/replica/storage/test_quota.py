@@ -155,9 +155,9 @@ def test_leader_gives_no_room_to_a_write_that_it_knows_will_be_denied(denied: En
     for entry in (put("b/1", LARGE), *enable_auth()):
         cluster.write(leader, entry)
     alice, bob = (leader.store.auth.users[name].id for name in ("alice", "bob"))
-    for entry, credential in ((denied, alice), (put("b/2", "x"), bob)):
+    for entry, principal in ((denied, alice), (put("b/2", "x"), bob)):
         (sent := Entry()).CopyFrom(entry)
-        sent.credential = credential
+        sent.principal = principal
         leader.replica.writes.add(sent)
         for _ in range(2):  # it is proposed and synced, but no vote arrives
             cluster.run_loop_iteration(leader.node_id)

@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import RequestOp
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Noop, Payload, Value, make_acceptor_id
-from kvstore.state.auth import ANONYMOUS, INTERNAL_CREDENTIAL
+from kvstore.state.auth import ANONYMOUS, INTERNAL_PRINCIPAL
 from kvstore.state.store import Store
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.accounts import auth_entry, enable_auth
@@ -107,8 +107,8 @@ class Generator:
         elif rng.random() < 0.5:
             entries.append(auth_entry(disable={}))
         if rng.random() < 0.7:
-            entries.append(Entry(delete_range={"key": b"a", "range_end": b"x"}, credential=INTERNAL_CREDENTIAL))
-            entries += [Entry(lease_revoke={"ID": lease}, credential=INTERNAL_CREDENTIAL) for lease in _LEASES]
+            entries.append(Entry(delete_range={"key": b"a", "range_end": b"x"}, principal=INTERNAL_PRINCIPAL))
+            entries += [Entry(lease_revoke={"ID": lease}, principal=INTERNAL_PRINCIPAL) for lease in _LEASES]
         return entries
 
     def _configuration(self) -> ClusterConfiguration:
@@ -131,7 +131,7 @@ class Generator:
         if len(self._store._sessions._sessions) < 2:
             batch.entries.add(open_session={})
         if self._store.alarms.active and rng.random() < 0.7:
-            batch.entries.add(alarm={"action": "DEACTIVATE"}, credential=INTERNAL_CREDENTIAL)
+            batch.entries.add(alarm={"action": "DEACTIVATE"}, principal=INTERNAL_PRINCIPAL)
         return batch
 
     def _number(self, entry: Entry) -> None:
@@ -225,8 +225,8 @@ class Generator:
                 return rng.choice((b"1", b"2", b"3"))
             case _, "replaces":
                 return max(0, store._sessions.last_id - rng.randrange(3))
-            case _, "credential":
-                return self._credential(message.WhichOneof("command"))
+            case _, "principal":
+                return self._principal(message.WhichOneof("command"))
             case _, name if name.endswith("revision"):
                 return store.revision - rng.choice((0, 0, 1, 2, 5, 20, -1))
             case _, "decided_end" | "unused_since_slot":
@@ -267,9 +267,9 @@ class Generator:
             return b"x" * LARGE_VALUE_BYTES
         return self._rng.choice((b"", b"1", b"1", b"41", b"text"))
 
-    def _credential(self, command: str) -> int:
+    def _principal(self, command: str) -> int:
         rng = self._rng
         if rng.random() < 0.03:
             return rng.choice((ANONYMOUS, rng.randrange(20)))
         user = self._store.auth.users.get(self._senders[command] if rng.random() < 0.8 else rng.choice(_SENDERS))
-        return INTERNAL_CREDENTIAL if user is None else rng.choice((user.id, user.id, user.id, user.password_id))
+        return INTERNAL_PRINCIPAL if user is None else rng.choice((user.id, user.id, user.id, user.password_id))

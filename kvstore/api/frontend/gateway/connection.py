@@ -31,7 +31,7 @@ from kvstore.api.frontend.gateway.json_codec import (
 )
 from kvstore.api.frontend.gateway.probes import HEALTH_PATHS, HttpResponse, Probes
 from kvstore.api.pacing import run_in_slices
-from kvstore.callers import UNMETERED, Holding
+from kvstore.callers import UNMETERED, Reservation
 from kvstore.net import scheduled_transport
 from kvstore.net.http2.connection import UPLOAD_PROGRESS_BYTES
 
@@ -198,7 +198,7 @@ class HttpConnection(asyncio.Protocol):
         self._caller = identify_caller(transport)
         self._scheduled = scheduled_transport(transport)
         self._account = self._scheduled.account
-        self._buffers = Holding(self._account)
+        self._buffers = Reservation(self._account)
         if self._routes:
             self._dispatcher.identify(Context(caller=self._caller, account=self._account))
 
@@ -392,24 +392,24 @@ class HttpConnection(asyncio.Protocol):
             api_error = self._dispatcher.to_api_error(error, path)
             return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
-    async def _decode(self, method: Method, body: bytes, context: Context, holding: Holding) -> list[Message]:
+    async def _decode(self, method: Method, body: bytes, context: Context, reservation: Reservation) -> list[Message]:
         await self._dispatcher.admit(method, context)
         check_anonymous_size(self._account, len(body))
         if must_wait_to_parse(method, body, "", self._account):
             await self._account.wait_until(self._account.can_parse_large_request, blocks_input=True)
-        return await run_in_slices(decode_in_steps(body, method, holding), self._account)
+        return await run_in_slices(decode_in_steps(body, method, reservation), self._account)
 
     async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:
         self._dispatcher.bytes_received += len(body)
-        with closing(Holding(self._account)) as holding:
+        with closing(Reservation(self._account)) as reservation:
             with self._dispatcher.metrics.measure(method.path, context) as measurement:
                 try:
-                    requests = await self._decode(method, body, context, holding)
+                    requests = await self._decode(method, body, context, reservation)
                     if len(requests) != 1:
                         problem = f"expected one JSON value in the body, got {len(requests)}"
                         raise ApiError(Code.INVALID_ARGUMENT, problem)
                     response = await self._dispatcher.call_unary(method, requests[0], context)
-                    pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+                    pieces = await run_in_slices(encode_in_steps(response, reservation), self._account)
                 except Exception as error:
                     api_error = self._dispatcher.record_failure(error, method, measurement)
                     self._send_response(HttpResponse(http_status(api_error), _JSON, encode_error(api_error)))
@@ -441,8 +441,8 @@ class HttpConnection(asyncio.Protocol):
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             self._dispatcher.streams += 1
             try:
-                with closing(Holding(self._account)) as holding:
-                    requests = self._in_slices(await self._decode(method, body, context, holding))
+                with closing(Reservation(self._account)) as reservation:
+                    requests = self._in_slices(await self._decode(method, body, context, reservation))
                     async with aclosing(self._dispatcher.stream_handler(method)(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
                         async for item in responses:
                             if not head_sent:
@@ -471,15 +471,17 @@ class HttpConnection(asyncio.Protocol):
     async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
         """Send one JSON line per item: a message, a serialized message, or a range response serialized in parts."""
         for item in items:
-            with closing(Holding(self._account)) as holding:
-                self._send(h11.Data(data=await self._encode_result(method, item, holding)))
+            with closing(Reservation(self._account)) as reservation:
+                self._send(h11.Data(data=await self._encode_result(method, item, reservation)))
                 # The socket's buffer now counts the line. A message lives on in its handler, which does not count it.
-                holding.set(item.ByteSize() if isinstance(item, Message) else 0)
+                reservation.set(item.ByteSize() if isinstance(item, Message) else 0)
                 await self._can_write.wait()
 
-    async def _encode_result(self, method: Method, item: Message | bytes | list[bytes], holding: Holding) -> bytes:
+    async def _encode_result(
+        self, method: Method, item: Message | bytes | list[bytes], reservation: Reservation
+    ) -> bytes:
         response = method.response_class.FromString(item) if isinstance(item, bytes) else item
-        pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+        pieces = await run_in_slices(encode_in_steps(response, reservation), self._account)
         line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
         self._dispatcher.bytes_sent += len(line)
         return line

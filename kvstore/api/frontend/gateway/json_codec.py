@@ -21,7 +21,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
 from kvstore.api.frontend.item_count import is_repeated
-from kvstore.callers import Holding
+from kvstore.callers import Reservation
 from kvstore.state.resumable import Resumable
 
 _HTTP_STATUS: Final = {
@@ -59,8 +59,8 @@ def encode_message(message: Message) -> bytes:
     return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
 
 
-def encode_in_steps(response: Message | list[bytes], holding: Holding) -> Resumable[list[bytes]]:
-    """Encode like `encode_message`, but in pieces, and add their memory to `holding`.
+def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -> Resumable[list[bytes]]:
+    """Encode like `encode_message`, but in pieces, and add their memory to `reservation`.
 
     A list is a range response in serialized parts, and is emptied on the way.
     """
@@ -68,25 +68,25 @@ def encode_in_steps(response: Message | list[bytes], holding: Holding) -> Resuma
     size = sum(map(len, response)) if isinstance(response, list) else response.ByteSize()
     # The text is counted from the start, or many responses could begin in the room that only their messages need.
     text_bytes = size * 4 // 3  # in base64
-    holding.add(size + text_bytes)
+    reservation.add(size + text_bytes)
     if isinstance(response, list):
         # The last part has the header and the count. The others have only key-value pairs.
         pieces += (encode_message(RangeResponse.FromString(response.pop())).removesuffix(b"}"), b',"kvs":[')
         response.reverse()
         while response:
-            holding.add(-len(part := response.pop()))
-            yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, holding)
+            reservation.add(-len(part := response.pop()))
+            yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, reservation)
         pieces[-1] = b"]}"
     else:
-        yield from _encode(response, pieces, holding)
-    holding.add(-text_bytes)
+        yield from _encode(response, pieces, reservation)
+    reservation.add(-text_bytes)
     return pieces
 
 
-def _encode(message: Any, pieces: list[bytes], holding: Holding) -> Resumable[None]:
+def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
     if message.ByteSize() < _LARGE_BYTES or not any(field.message_type for field in message.DESCRIPTOR.fields):
         pieces.append(encode_message(message))
-        holding.add(len(pieces[-1]) + _PIECE_BYTES)
+        reservation.add(len(pieces[-1]) + _PIECE_BYTES)
         yield 1
         return
     pieces.append(b"{")
@@ -95,24 +95,24 @@ def _encode(message: Any, pieces: list[bytes], holding: Holding) -> Resumable[No
             pieces.append(encode_message(type(message)(**{field.name: value}))[1:-1])
         elif is_repeated(field):
             pieces.append(b'"%b":[' % field.name.encode())
-            yield from _encode_items(value, pieces, holding)
+            yield from _encode_items(value, pieces, reservation)
             pieces[-1] = b"]"
         else:
             pieces.append(b'"%b":' % field.name.encode())
-            yield from _encode(value, pieces, holding)
+            yield from _encode(value, pieces, reservation)
         pieces.append(b",")
     pieces[-1] = b"}"
 
 
-def _encode_items(messages: Iterable[Message], pieces: list[bytes], holding: Holding) -> Resumable[None]:
+def _encode_items(messages: Iterable[Message], pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
     """Append each message and a comma. The caller replaces the last comma."""
     for message in messages:
-        yield from _encode(message, pieces, holding)
+        yield from _encode(message, pieces, reservation)
         pieces.append(b",")
 
 
-def decode_in_steps(body: bytes, method: Method, holding: Holding) -> Resumable[list[Message]]:
-    """Decode one request per JSON value in `body`, and add their memory to `holding`.
+def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Resumable[list[Message]]:
+    """Decode one request per JSON value in `body`, and add their memory to `reservation`.
 
     Returns:
         At least one request: an empty body counts as an empty request.
@@ -122,7 +122,7 @@ def decode_in_steps(body: bytes, method: Method, holding: Holding) -> Resumable[
     """
     if (items := body.count(b",") + body.count(b"{") + body.count(b"[")) > JSON_ITEMS_MAX:
         raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
-    holding.add(3 * len(body) + _ITEM_BYTES * items)
+    reservation.add(3 * len(body) + _ITEM_BYTES * items)
     requests: list[Message] = []
     try:
         text, position = body.decode("utf-8"), 0

@@ -18,7 +18,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 from kvstore.api import ApiError, Context, Method
 from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, NoLeader, NotReady, Quarantined
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""
@@ -145,8 +145,8 @@ class Probes:
         method = self._find_method(f"/etcdserverpb.{name}")
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is not unary"
-        # INTERNAL_CREDENTIAL is the node's own identity, which passes every permission check.
-        return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, credential=INTERNAL_CREDENTIAL))
+        # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.
+        return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, principal=INTERNAL_PRINCIPAL))
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:

@@ -15,7 +15,7 @@ from kvstore.api import ApiError
 from kvstore.api.frontend.gateway import connection as gateway
 from kvstore.api.frontend.gateway import json_codec
 from kvstore.api.frontend.gateway.connection import PREFIXES, ROUTES
-from kvstore.callers import UNMETERED, Holding, Scheduler
+from kvstore.callers import UNMETERED, Reservation, Scheduler
 from kvstore.state.resumable import finish
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.frontend.helpers import exchange, fake_method, http_request, serve
@@ -287,9 +287,9 @@ async def test_curl_large_body():
 def test_large_messages_are_converted_in_steps_to_the_same_result():
     puts = [RequestOp(request_put=put(b"%d" % number, bytes(100), prev_kv=True)) for number in range(100)]
     request = TxnRequest(compare=[{"key": b"a", "version": 0}], success=[{"request_txn": {"failure": puts}}, *puts])
-    holding, method = Holding(UNMETERED), etcd_methods(FakeReplica())["/etcdserverpb.KV/Txn"]
+    reservation, method = Reservation(UNMETERED), etcd_methods(FakeReplica())["/etcdserverpb.KV/Txn"]
     text = json_codec.encode_message(request)
-    assert b"".join(finish(json_codec.encode_in_steps(request, holding))) == text
-    assert finish(json_codec.decode_in_steps(text, method, holding)) == [request]
-    assert len(list(json_codec.encode_in_steps(request, holding))) > 200
-    assert len(list(json_codec.decode_in_steps(text, method, holding))) > 200
+    assert b"".join(finish(json_codec.encode_in_steps(request, reservation))) == text
+    assert finish(json_codec.decode_in_steps(text, method, reservation)) == [request]
+    assert len(list(json_codec.encode_in_steps(request, reservation))) > 200
+    assert len(list(json_codec.decode_in_steps(text, method, reservation))) > 200

@@ -173,16 +173,16 @@ async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster
 
 
 @pytest.mark.slow
-async def test_abandoned_write_stays_in_the_write_window_until_it_is_settled(cluster: VirtualCluster) -> None:
+async def test_abandoned_write_is_followed_until_it_is_lost_and_is_not_sent_again(cluster: VirtualCluster) -> None:
     follower = cluster.followers[0]
     client, writes = cluster.client(follower, exactly_once=False), cluster.node(follower).replica.writes
     revision = (await client.put("key", "first")).revision
     with cluster.isolated(follower):
         with pytest.raises(UnknownOutcome):
-            await client.put("key", "lost", timeout=1)
+            await client.put("key", "lost", timeout=cluster.election_timeout_s / 4)
+        await until(lambda: writes.abandoned)
         await asyncio.sleep(20)
-        assert writes.pending_count == 1  # the empty write that follows it
-    await until(lambda: not writes.pending_count)
+    await until(lambda: not writes.abandoned and not writes.pending_count)
     assert (await client.put("key", "last")).revision == revision + 1
 
 

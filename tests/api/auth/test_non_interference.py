@@ -186,7 +186,9 @@ async def test_denied_call_is_audited_although_its_client_hangs_up(monkeypatch):
                         await node.has_blocked_calls.wait()
                     await until(lambda: not node.blocked_calls)
                     node.regain_quorum()
-                    assert events == ["denied"] * (2 if "put-batch" in case.name else 1), (user, case.name)
+                    # Each put of a batch is denied, unless the token is bad, which ends the stream before it is read.
+                    denials = 2 if "put-batch" in case.name and user == "nobody" else 1
+                    assert events == ["denied"] * denials, (user, case.name)
 
 
 @pytest.mark.slow

@@ -176,6 +176,12 @@ class Cluster(ABC):
             raise status.error
         return status.revision
 
+    def read_metric(self, node_id: int, name: str) -> float:
+        """Return the value of a Prometheus metric that has no labels."""
+        text = processes.http_get(self.endpoint(node_id), "/metrics", timeout_s=_START_TIMEOUT_S)
+        (line,) = (line for line in text.splitlines() if line.startswith(f"{name} "))
+        return float(line.split()[1])
+
     def cpu_seconds(self) -> dict[str, float]:
         """Return each node's user plus system CPU time."""
         times = {str(i): psutil.Process(self.pid(i)).cpu_times() for i in self.node_ids}

@@ -10,8 +10,8 @@ from typing import Final
 from benchmarks import BenchmarkError, Json
 from benchmarks.clusters import Cluster
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
-from tests.kubernetes.control_plane import ControlPlane
-from tests.kubernetes.objects import CLIENTS, PAGE_SIZE, ConfigMaps
+from benchmarks.kubernetes.control_plane import ControlPlane
+from benchmarks.kubernetes.objects import CLIENTS, PAGE_SIZE, ConfigMaps
 
 _ROUNDS_MAX: Final = 3  # a round takes far longer than in the other suites
 _LABELS: Final = {

@@ -12,7 +12,6 @@ from benchmarks import Json, message_cost
 from benchmarks.clusters import Cluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.settings import Settings
-from tests.metrics import scrape
 
 _OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
 
@@ -73,7 +72,7 @@ def _measure_commits(harness: Harness) -> Json:
     return {
         "in_flight": workload.in_flight,
         "puts": cluster.read_revision(cluster.find_leader()) - 1,  # an empty store is at revision 1
-        "commits": {str(i): scrape(cluster.endpoint(i))("kvstore_log_commits_total") for i in cluster.node_ids},
+        "commits": {str(i): cluster.read_metric(i, "kvstore_log_commits_total") for i in cluster.node_ids},
     }
 
 

@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError
 from tests.deploy.hosts import Host, Network
-from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError
 
 NAMESPACE_PATH = "/api/v1/namespaces/default"
 DOMAIN = "default.svc.cluster.local"

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from benchmarks.kubernetes.control_plane import ControlPlane, KubernetesError, control_plane
 from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
 from tests.deploy.kubelet import DOMAIN, NAMESPACE_PATH, Kubelet
 from tests.e2e.nodes import unstarted_nodes
-from tests.kubernetes.control_plane import ControlPlane, KubernetesError, control_plane
 from tests.waiting import WAIT_S
 
 pytestmark = [*NEEDS_NAMESPACES, pytest.mark.needs("helm", "kubectl", "kube-apiserver", "kube-controller-manager")]

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.kubernetes.control_plane import TIMEOUT_S, ControlPlane, control_plane
 from tests.deploy.engines import NEEDS_ENGINES, Machine, build_image, private_machine
 from tests.deploy.hosts import ROOT
 from tests.e2e.clusters import script_path
 from tests.e2e.nodes import unstarted_nodes
-from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, control_plane
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = NEEDS_ENGINES

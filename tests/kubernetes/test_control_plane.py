@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError, control_plane
+from benchmarks.kubernetes.objects import PAGE_SIZE, ConfigMaps, resource_versions
 from kvstore.system.processes import wait_until
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
-from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError, control_plane
 from tests.kubernetes.members import KubeadmMembers
-from tests.kubernetes.objects import PAGE_SIZE, ConfigMaps, resource_versions
 from tests.waiting import block_until
 
 pytestmark = [

@@ -14,9 +14,8 @@ from typing import Any
 from kvstore.net.ports import HOST, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from kvstore.system.processes import wait_until
-from tests.waiting import WAIT_S
 
-TIMEOUT_S = 5 * WAIT_S
+TIMEOUT_S = 300.0
 
 
 class KubernetesError(Exception):

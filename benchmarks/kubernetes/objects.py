@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import Any, Final
 
-from tests.kubernetes.control_plane import ControlPlane
+from benchmarks.kubernetes.control_plane import ControlPlane
 
 CLIENTS: Final = 8
 PAGE_SIZE: Final = 500  # as in kubectl

@@ -2,6 +2,7 @@
 
 Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any,
 apart from the times in it. A block that begins with a comment such as `# app.yaml` is saved under that name.
+In a command, `REVISION` stands for that column of the table that the previous command printed.
 """
 
 import re
@@ -41,6 +42,7 @@ class Shell:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory = directory
         self._cleanup = cleanup
+        self._last_output = ""
         self.servers: list[subprocess.Popen] = []
         self._base_port = free_base_port(nodes=9)
         self._env = environment_without_kv_settings()
@@ -66,6 +68,11 @@ class Shell:
                 self.run(f"{'pytest' if 'def test_' in program else 'python'} -W error example.py")
 
     def run(self, command: str, expected: str = "") -> None:
+        if "REVISION" in command.split():
+            heading, row, *_ = filter(
+                None, (re.findall(r"\w[^│┃|]*\b", line) for line in self._last_output.splitlines())
+            )
+            command = command.replace("REVISION", row[heading.index("revision")])
         if export := re.fullmatch(r"export (\w+)=(.*)", command):
             self._env[export[1]] = export[2]
         elif command.startswith("kv-server"):
@@ -75,7 +82,7 @@ class Shell:
             # The command prints the value for KV_ENDPOINTS once the cluster is ready.
             block_until(lambda: "KV_ENDPOINTS" in (self._directory / "servers.out").read_text())
         else:
-            output = subprocess.check_output(
+            self._last_output = output = subprocess.check_output(
                 command, shell=True, text=True, timeout=2 * WAIT_S, cwd=self._directory, env=self._env
             )
             assert not expected or _TIME.sub("", output) == _TIME.sub("", expected), command

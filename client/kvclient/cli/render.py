@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 PIPE_WIDTH = 10_000  # in characters; wide enough that piped tables are not wrapped
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 # "ballot", "decided" and "applied" correspond to etcdctl's raft term, raft index and raft applied index.
-STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version", "release")
+STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "revision", "size", "version", "release")
 ALARM_COLUMNS = ("id", "alarm")
 HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
 _HASH_FIELDS = ("endpoint", "hash", "revision", "compact_revision")
@@ -322,6 +322,7 @@ def _status_row(status: EndpointStatus, *, plain: bool) -> list[str]:
         str(status.ballot_round),
         str(status.decided),
         str(status.applied),
+        str(status.revision),
         str(status.size_bytes) if plain else _format_size(status.size_bytes),
         status.version,
         status.release or "-",

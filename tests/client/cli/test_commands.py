@@ -214,18 +214,18 @@ def test_txn_json_and_table(cli):
 def test_status_is_a_table(cli, server):
     put_keys(cli, "a")
     heading, row = table_cells(cli.ok("status"))
-    assert heading == ["endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version", "release"]
-    assert row[:6] == [server.endpoint, "1", "1", "7", "1", "1"]
-    assert row[6].endswith(" KiB")
-    assert row[7:] == ["3.6.0", __version__]
+    assert " ".join(heading) == "endpoint id leader ballot decided applied revision size version release"
+    assert row[:7] == [server.endpoint, "1", "1", "7", "1", "1", "2"]
+    assert row[7].endswith(" KiB")
+    assert row[8:] == ["3.6.0", __version__]
 
 
 def test_status_plain_and_json(cli, server):
     plain = cli.ok("-o", "plain", "status").decode()
     assert plain.count("\n") == 1
-    endpoint, member_id, leader, ballot, decided, applied, size, version, release = plain.rstrip("\n").split("\t")
+    endpoint, member_id, leader, ballot, decided, applied, revision, size, version, release = plain[:-1].split("\t")
     assert (endpoint, member_id, leader, version, release) == (server.endpoint, "1", "1", "3.6.0", __version__)
-    assert (ballot, decided, applied) == ("7", "0", "0")
+    assert (ballot, decided, applied, revision) == ("7", "0", "0", "1")
     assert int(size) > 0
     (document,) = json.loads(cli.ok("-o", "json", "status"))
     assert document == {

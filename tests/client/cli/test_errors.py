@@ -176,8 +176,8 @@ def test_status_reports_failed_endpoints(cli, server):
     with unused_endpoint() as unreachable:
         result = cli("--endpoints", f"{unreachable},{server.endpoint}", "-o", "plain", "status")
         assert result.code == 3
-        # The eight columns after the endpoint show a dash.
-        assert result.out.decode().splitlines()[0] == f"{unreachable}\t" + "\t".join("-" * 8)
+        # The nine columns after the endpoint show a dash.
+        assert result.out.decode().splitlines()[0] == f"{unreachable}\t" + "\t".join("-" * 9)
         assert result.out.decode().splitlines()[1].startswith(server.endpoint)
         assert error_line(result.err).startswith(f"{unreachable}: ")
         assert b'"error": ' in cli("--endpoints", unreachable, "-o", "json", "status").out

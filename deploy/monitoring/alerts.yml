@@ -101,7 +101,7 @@ groups:
 
       - alert: KvstoreDatabaseQuotaNear
         expr: |
-          etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*kvstore.*"}
+          kvstore_required_size_bytes{job=~".*kvstore.*"}
           / etcd_server_quota_backend_bytes{job=~".*kvstore.*"} > 0.8
         for: 5m
         labels: { severity: warning }

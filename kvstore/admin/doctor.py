@@ -194,12 +194,7 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
             f"a log sync takes {mean_s * 1000:.0f} ms on average", "give the data directory an SSD of its own"
         )
     for name, used, quota, flag in (
-        (
-            "database",
-            "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "etcd_server_quota_backend_bytes",
-            "--quota-backend-bytes",
-        ),
+        ("database", "kvstore_required_size_bytes", "etcd_server_quota_backend_bytes", "--quota-backend-bytes"),
         ("key index", "kvstore_index_size_bytes", "kvstore_index_quota_bytes", "--quota-index-bytes"),
     ):
         if node.value(used) > _QUOTA_FRACTION_MAX * node.value(quota):

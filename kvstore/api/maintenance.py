@@ -177,7 +177,7 @@ class MaintenanceService(Pipeline):
         await self._catch_up(context)
         await context.account.wait_until(context.account.can_build_large_response)
         store, trailer = self._backend.store, BackupTrailer()
-        revision, remaining = store.revision, store.size_in_use_bytes()
+        revision, remaining = store.revision, store.used_pages_bytes()
         with closing(Reservation(context.account, _BACKUP_BYTES)):
             async with aclosing(self._backend.snapshot()) as chunks:
                 async for chunk in chunks:

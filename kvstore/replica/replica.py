@@ -479,7 +479,7 @@ class Replica:
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
         self._reads = LinearizableReads(config)
         self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max, encode_record=encode_record)
-        quota = Quota(config, store)
+        self.quota = quota = Quota(config, store)
         self._scheduler = MaintenanceScheduler(
             config,
             store,

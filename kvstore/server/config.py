@@ -39,7 +39,7 @@ WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
 
 _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
-_QUIET_HISTORY_MIB = 32  # at most 200,000 rows, which add about half a second to a start
+_QUIET_HISTORY_MIB = 32  # at most 275,000 rows, which add less than a second to a start
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
@@ -197,9 +197,8 @@ class ServerConfig:
     auto_compaction: HistoryRetention = setting(
         None,
         RETENTION_HELP
-        + f" By default, more is kept while all of it fits in {_QUIET_HISTORY_MIB} MiB, and less while it exceeds "
-        "half of what the current keys leave of a quota."
-        + "  [default: {periodic}, or {revision} revisions]".format_map(_DEFAULT_RETENTION_BY_MODE),
+        + f" By default, more is kept while all of it fits in {_QUIET_HISTORY_MIB} MiB, and less when a quota "
+        "runs out." + "  [default: {periodic}, or {revision} revisions]".format_map(_DEFAULT_RETENTION_BY_MODE),
         name="auto_compaction_retention",
         metavar="DURATION|N",
     )

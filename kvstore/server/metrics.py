@@ -27,6 +27,7 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.health import live_verdicts
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.replica import Replica
+from kvstore.replica.storage.quota import Quota
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.state.reader import StoreReader
@@ -164,7 +165,7 @@ class NodeMetrics(Collector):
         yield from _replication_metrics(replica)
         yield from _network_metrics(self._transport)
         if node.corruption is None:
-            yield from _store_metrics(node.store)
+            yield from _store_metrics(node.store, replica.quota)
 
 
 def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
@@ -212,15 +213,15 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
     }
 
 
-def _store_metrics(store: StoreReader) -> Iterator[Metric]:
-    history_bytes = store.key_index.history_in_database.kept_bytes(store.compacted_revision)
+def _store_metrics(store: StoreReader, quota: Quota) -> Iterator[Metric]:
     yield from _gauges(
         ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", "Size that counts toward the quota.", store.size_in_use_bytes()),
         ("etcd_debugging_mvcc_current_revision", "Current revision.", store.revision),
         ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
         ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),
-        ("kvstore_history_size_bytes", "Estimated size of old values and deletions.", history_bytes),
+        ("kvstore_history_size_bytes", "Estimated size of old values and deletions.", store.history_bytes()),
+        ("kvstore_required_size_bytes", "Size in use without history that yields to writes.", quota.required_bytes()),
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.leases.count),
         ("kvstore_auth_enabled", "1 if authentication is enabled.", store.auth.is_enabled),

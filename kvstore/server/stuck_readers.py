@@ -52,12 +52,12 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         await asyncio.sleep(_CHECK_INTERVAL_S)
         size_bytes = _size_bytes(wal)
         is_growing, previous_bytes = size_bytes > previous_bytes > 0, size_bytes
-        if not is_growing or size_bytes < max(WAL_BYTES_MAX, store.size_in_use_bytes()):
+        if not is_growing or size_bytes < max(WAL_BYTES_MAX, store.used_pages_bytes()):
             continue
         if not store.is_checkpoint_blocked:  # the WAL also grows while checkpoints wait for a stalled disk
             continue
         problem: str | None = "there is no room for a copy"
-        if store.size_in_use_bytes() < disk_space.available_bytes:
+        if store.used_pages_bytes() < disk_space.available_bytes:
             node.set_impairment(Impairment.COPYING_STATE, "it is moving to a copy of its state")
             await node.wait_for_handover()
             problem = await between_iterations(node.post, move_to_copy)

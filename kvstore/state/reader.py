@@ -17,7 +17,7 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
 from kvstore.state.alarms import Alarms, AlarmTable
 from kvstore.state.auth import Auth
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.database.connection import Database
+from kvstore.state.database.connection import PAGE_BYTES, Database
 from kvstore.state.database.schema import BUMPED_TO_ROW, GC_RESUME_ROW, installed_snapshot_end, read_progress
 from kvstore.state.database.tables import CONFIGURATIONS, read_meta_value
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, ReadInterruptedBySnapshot, RequestRejected, StateCorrupt
@@ -27,6 +27,7 @@ from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberTable
 from kvstore.state.mvcc.garbage_collection import GarbageCollector, ScatteredWrites
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
+from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES
 from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
@@ -37,7 +38,7 @@ from kvstore.state.stamps import Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
 from kvstore.state.timeline import Timeline
 from kvstore.state.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
-from kvstore.state.unlogged import load_unlogged, unlogged_bytes
+from kvstore.state.unlogged import load_unlogged
 from kvstore.state.validation import ParsedTxn, check_range
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
@@ -153,15 +154,27 @@ class StoreReader:
         return self._gc.has_garbage
 
     def size_bytes(self) -> int:
-        """Return the size of the database, including free pages but not the WAL."""
-        return self._database.size_bytes()
-
-    def size_in_use_bytes(self) -> int:
-        """Return the size of the database with all that has been applied, without free pages and unlogged records."""
+        """Return the size of the database with all that has been applied, including free pages but not the WAL."""
         with self._database.translated_errors():
             self._rows.flush()
             self._leases.flush()
-            return self._database.size_bytes() - self._database.free_bytes() - unlogged_bytes(self._connection)
+        return self._database.size_bytes()
+
+    def used_pages_bytes(self) -> int:
+        """Return `size_bytes` without the free pages, which is the most that a copy of the database needs."""
+        return self.size_bytes() - self._database.free_bytes()
+
+    def live_bytes(self) -> int:
+        """Return the size of the rows of the current keys and leases. One page stands for all other tables."""
+        return self.key_index.live_bytes + self._leases.count * ROW_OVERHEAD_BYTES + PAGE_BYTES
+
+    def history_bytes(self) -> int:
+        """Return the size of the rows of old values and deletions that have not been compacted."""
+        return self.key_index.history_in_database.kept_bytes(self.compacted_revision)
+
+    def size_in_use_bytes(self) -> int:
+        """Return the size that the quota limits. It depends on what is kept, and not on how that lies in the file."""
+        return self.live_bytes() + self.history_bytes()
 
     def index_size_in_use_bytes(self) -> int:
         """Return the memory of the key index that counts toward its quota."""

@@ -5,15 +5,17 @@ never change.
 """
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 
-from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.base import NewRow
 from kvstore.state.operations.increment import new_rows_of_increment
+
+_ROW_CHARGE_BYTES: Final = 160  # more than the `ROW_OVERHEAD_BYTES` that a written row counts, so what is admitted fits
 
 
 def added_bytes(entry: Entry, index: KeyIndex) -> int:
@@ -28,18 +30,18 @@ def added_bytes(entry: Entry, index: KeyIndex) -> int:
         case "increment":
             return _rows_bytes(new_rows_of_increment(entry.increment))
         case "lease_grant":
-            return ROW_OVERHEAD_BYTES
+            return _ROW_CHARGE_BYTES
         case _:
             return 0
 
 
 def puts_bytes(keys: Sequence[bytes], values: Sequence[bytes]) -> int:
     """Estimate how much plain puts add. A row holds its key twice: as a column, and in the encoded pair."""
-    return len(keys) * ROW_OVERHEAD_BYTES + 2 * sum(map(len, keys)) + sum(map(len, values))
+    return len(keys) * _ROW_CHARGE_BYTES + 2 * sum(map(len, keys)) + sum(map(len, values))
 
 
 def _rows_bytes(rows: Iterable[NewRow]) -> int:
-    return sum(ROW_OVERHEAD_BYTES + 2 * len(row.key) + row.value_bytes for row in rows)
+    return sum(_ROW_CHARGE_BYTES + 2 * len(row.key) + row.value_bytes for row in rows)
 
 
 def _put_bytes(put: PutRequest, index: KeyIndex) -> int:

@@ -322,7 +322,7 @@ class StoreMaintainer(StoreReader):
         return self._gc.has_garbage and (self._gc.is_blocked or self._is_garbage_collection_paused)
 
     def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
-        """Ask that no row be deleted until `owner` resumes collection, or `size_in_use_bytes` exceeds `size_bytes_max`.
+        """Ask that no row be deleted until `owner` resumes collection, or `used_pages_bytes` exceeds `size_bytes_max`.
 
         Urgent collection ignores this, so the owner must still watch `history_version`.
         """
@@ -334,7 +334,7 @@ class StoreMaintainer(StoreReader):
 
     @property
     def _is_garbage_collection_paused(self) -> bool:
-        return bool(self._gc.paused_by) and self.size_in_use_bytes() <= self._gc.paused_size_bytes_max
+        return bool(self._gc.paused_by) and self.used_pages_bytes() <= self._gc.paused_size_bytes_max
 
     @property
     def history_version(self) -> tuple[int, int]:

@@ -4,6 +4,9 @@ A node applies what its peers have decided without waiting for its own log. If t
 crash would leave slots that the node calls decided and cannot pass on, and its peers would need a snapshot. So each
 commit of the state carries such records, and recovery appends them to the log. With a healthy disk there are few or
 none. They belong to this node: they are not hashed, no quota counts them, and no snapshot or restore keeps them.
+
+They are copies of what `LogQueue` holds: the records that are being synced, and those that wait for the next sync. The
+node takes in no further slots once the latter reach `backlog_bytes_max`, so there is about twice that much at most.
 """
 
 import sqlite3
@@ -43,12 +46,6 @@ def load_unlogged(connection: sqlite3.Connection) -> list[tuple[int, bytes]]:
     """Return the saved (slot, record) pairs in order. The log may have some of them by now."""
     rows = META.read(connection, "WHERE name GLOB ? ORDER BY name", UNLOGGED_ROWS_GLOB)
     return [(int(name.removeprefix(_PREFIX)), record) for name, record in rows]
-
-
-def unlogged_bytes(connection: sqlite3.Connection) -> int:
-    """Return the size of the saved records, without reading them."""
-    query = "SELECT total(length(value)) FROM meta WHERE name >= ? AND name < ?"
-    return int(connection.execute(query, (_PREFIX, f"{_PREFIX}~")).fetchone()[0])
 
 
 def _name(slot: int) -> str:

@@ -62,7 +62,7 @@ SCENARIOS = [
     ("FrequentElections", {"etcd_server_leader_changes_seen_total{}": "0+1"}),
     (
         "DatabaseQuotaNear",
-        {"etcd_mvcc_db_total_size_in_use_in_bytes{}": "9", "etcd_server_quota_backend_bytes{}": "10"},
+        {"kvstore_required_size_bytes{}": "9", "etcd_server_quota_backend_bytes{}": "10"},
     ),
     ("IndexQuotaNear", {"kvstore_index_size_bytes{}": "9", "kvstore_index_quota_bytes{}": "10"}),
     # A node is "quarantined" when it has stopped serving because its data may be corrupt.

@@ -2,12 +2,12 @@
 
 from typing import Final
 
+from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.replica.storage.maintenance import GarbageCollectionScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.key_index import KeyIndexLoader
-from kvstore.state.reader import StoreReader
 from tests.mutants.mutant import Edit, Mutant
 
 _SIM: Final = "tests/sim/test_compaction.py"
@@ -15,13 +15,18 @@ _REPLICA: Final = "tests/replica/storage/test_compaction.py"
 
 MUTANTS: Final = (
     Mutant(
-        "lets history take all the room",
-        Edit(Quota.history_budgets, "history.kept_bytes(compacted)) / 2", "history.kept_bytes(compacted))"),
-        test=f"{_SIM}::test_steady_writes_stay_well_below_the_quota_and_a_watcher_misses_nothing",
+        "discards history while there is room for it",
+        Edit(Quota.history_budgets, "max(database_bytes,", "max(database_bytes / 2,"),
+        test=f"{_SIM}::test_history_of_steady_writes_fills_the_quota_and_a_watcher_misses_nothing",
+    ),
+    Mutant(
+        "refuses writes for the sake of history",
+        Edit(Quota.limit, "self.required_bytes()", "store.size_in_use_bytes()"),
+        test=f"{_SIM}::test_history_of_steady_writes_fills_the_quota_and_a_watcher_misses_nothing",
     ),
     Mutant(
         "forgets the size of the history at a restart",
-        Edit(KeyIndexLoader.add, "ROW_OVERHEAD_BYTES + 2 * len(key) + from_bytes(old[_LENGTH])", "0"),
+        Edit(KeyIndexLoader.add, "ROW_OVERHEAD_BYTES + 2 * len(key) + old_length", "0"),
         test=f"{_SIM}::test_new_leaders_know_the_size_of_the_history",
     ),
     Mutant(
@@ -32,11 +37,11 @@ MUTANTS: Final = (
     Mutant(
         "checks the history's budget only on a timer",
         Edit(Maintainer.on_applied, "self._scheduler.has_history_grown", "False"),
-        test=f"{_REPLICA}::test_rewriting_ten_quotas_keeps_half_of_the_room_as_history",
+        test=f"{_REPLICA}::test_rewriting_ten_quotas_keeps_the_room_as_history",
     ),
     Mutant(
         "discards history that frees next to nothing",
-        Edit(Quota._smallest_budgets, "self._history_share_min", "1e-9"),
+        Edit(Quota.__init__, "_HISTORY_SHARE_MIN", "1e-9"),
         test=f"{_REPLICA}::test_small_history_survives_new_keys_up_to_the_quota",
     ),
     Mutant(
@@ -46,7 +51,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "counts compacted rows against the quota",
-        Edit(Quota.room, "min(garbage_bytes, quota_bytes)", "0"),
+        Edit(Quota.limit, "2 * self._database_bytes", "self._database_bytes"),
         test=f"{_REPLICA}::test_compaction_makes_room_before_its_rows_are_deleted",
     ),
     Mutant(
@@ -55,9 +60,14 @@ MUTANTS: Final = (
         test=f"{_REPLICA}::test_snapshot_holds_back_garbage_only_while_the_leader_can_afford_it",
     ),
     Mutant(
-        "charges the records that wait for a stalled log to the quota",
-        Edit(StoreReader.size_in_use_bytes, " - unlogged_bytes(self._connection)", ""),
-        test="tests/server/test_history.py::test_records_that_wait_for_a_stalled_log_take_nothing_of_the_quota[True]",
+        "copies records for a stalled log without limit",
+        Edit(LogQueue.is_full, "self._records_bytes >= self._bytes_max", "False"),
+        test="tests/replica/storage/test_room.py::test_copies_for_a_stalled_log_are_bounded_and_take_no_room",
+    ),
+    Mutant(
+        "keeps the copies of records that the log has synced",
+        Edit(LogQueue.find_unlogged, "min(latest, default=new_slots.stop)", "0"),
+        test="tests/replica/storage/test_room.py::test_copies_for_a_stalled_log_are_bounded_and_take_no_room",
     ),
     Mutant(
         "deletes scattered rows as fast as adjacent ones",

@@ -24,7 +24,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a slow snapshot receiver fill the sender's disk",
-        Edit(Store._is_garbage_collection_paused, "self.size_in_use_bytes() <= self._gc.paused_size_bytes_max", "True"),
+        Edit(Store._is_garbage_collection_paused, "self.used_pages_bytes() <= self._gc.paused_size_bytes_max", "True"),
         test=f"{_SCENARIOS}::test_sender_without_room_deletes_compacted_history_despite_a_transfer",
     ),
     Mutant(

@@ -33,7 +33,8 @@ async def test_deleted_keys_do_not_fill_the_store(tmp_path, caplog, retention) -
         assert (cluster.node(1).store.compacted_revision == 0) == bool(retention)
         metrics = await asyncio.to_thread(scrape, cluster.endpoint(1))
         assert (metrics("kvstore_early_compactions_total") == 0) == bool(retention)
-        assert metrics("kvstore_history_size_bytes") == pytest.approx(QUOTA_BYTES / (1 if retention else 2), rel=0.2)
+        assert metrics("kvstore_history_size_bytes") == pytest.approx(QUOTA_BYTES, rel=0.2)
+        assert (metrics("kvstore_required_size_bytes") > 0.8 * QUOTA_BYTES) == bool(retention)
         assert caplog.text.count("compacting history early") == (0 if retention else 1)
 
 
@@ -64,7 +65,7 @@ async def test_steady_rewriting_of_ten_quotas_is_never_refused(tmp_path, live_sh
         async def rewrite(key: str) -> None:
             for _ in range(10 * QUOTA_BYTES // size_bytes // writers):
                 await client.put(key, bytes(size_bytes))
-                assert all(cluster.node(i).store.size_in_use_bytes() < 2 * QUOTA_BYTES for i in cluster.node_ids)
+                assert all(cluster.node(i).store.used_pages_bytes() < 2 * QUOTA_BYTES for i in cluster.node_ids)
 
         await asyncio.gather(*(rewrite(f"hot/{number}") for number in range(writers)))
 
@@ -117,7 +118,7 @@ async def test_old_setting_is_readable_until_the_alarm_ends_and_the_deleted_keys
 async def test_backup_of_a_nearly_full_store_survives_compactions(virtual_cluster, source, rewritten_share) -> None:
     cluster, client = virtual_cluster, virtual_cluster.client()
     await fill(cluster, client, 0.74)
-    await fill(cluster, client, 0.86, key="hot")
+    await fill(cluster, client, 0.98, key="hot")
     node = cluster.node(cluster.leader if source == "leader" else cluster.followers[0])
     revision, decoder = node.store.revision, FrameDecoder()
     async for chunk in node.snapshot():
@@ -126,7 +127,7 @@ async def test_backup_of_a_nearly_full_store_survives_compactions(virtual_cluste
         await asyncio.sleep(0.1)
     assert decoder.has_ended
     assert node.store.compacted_revision > revision
-    await until(lambda: node.store.size_in_use_bytes() < QUOTA_BYTES)
+    await until(lambda: not node.store.has_garbage)
 
 
 @pytest.mark.parametrize("defragments", [True, False])

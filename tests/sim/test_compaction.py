@@ -10,7 +10,7 @@ QUOTA_BYTES = 2_000_000
 
 
 @pytest.mark.slow
-def test_steady_writes_stay_well_below_the_quota_and_a_watcher_misses_nothing() -> None:
+def test_history_of_steady_writes_fills_the_quota_and_a_watcher_misses_nothing() -> None:
     world = start_world(quota_bytes=QUOTA_BYTES)
     leader = wait_for_election(world)
     watcher = world.add_watcher("hot", key=b"hot", range_end=b"hou", nodes=lambda: [any_follower(world)])
@@ -19,7 +19,8 @@ def test_steady_writes_stay_well_below_the_quota_and_a_watcher_misses_nothing() 
     for number in range(100):
         assert isinstance(write(world, leader, b"hot", b"%050000d" % number), PutResponse)
         world.run_for(0.1)
-        assert world.machines[leader].store.size_in_use_bytes() < 0.9 * QUOTA_BYTES
+        size_bytes = world.machines[leader].store.size_in_use_bytes()
+        assert min(number * 50_000, 0.8 * QUOTA_BYTES) < size_bytes <= QUOTA_BYTES
     assert not watcher.missed
     world.check_histories()
 
@@ -34,7 +35,7 @@ def test_new_leaders_know_the_size_of_the_history() -> None:
         request = send(world, leader, Put(b"hot", b"%050000d" % number), prev_kv=False)
         wait(world, lambda: request.replies)  # noqa: B023
         assert isinstance(request.reply, PutResponse)
-        assert world.machines[leader].store.size_in_use_bytes() < 0.75 * QUOTA_BYTES
+        assert world.machines[leader].store.used_pages_bytes() < 1.4 * QUOTA_BYTES
         if number % 8 == 7:
             world.run_for(0.2)  # the state is committed, so a start does not apply these puts again
             for node in world.machine_ids:

@@ -23,7 +23,7 @@ CALLS: dict[str, Callable[[Store, Path], object]] = {
     "load": lambda store, path: (store.close(), store.load_database(open_state(path))),
     "collect garbage": lambda store, _: store.collect_garbage(rows_max=100),
     "vacuum": lambda store, _: store.vacuum(),
-    "read": lambda store, _: (store.range(get(b"a")), store.size_in_use_bytes()),
+    "read": lambda store, _: (store.range(get(b"a")), store.used_pages_bytes()),
 }
 ILLEGAL = {
     Phase.COMMITTED: {"end checkpoint"},

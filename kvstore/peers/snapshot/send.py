@@ -107,7 +107,7 @@ class SnapshotSender:
             if store.phase is not Phase.IN_SLOT:
                 break
         end, allowance_bytes = Slot(store.applied_end), self._room_bytes() // _ROOM_DIVISOR
-        size_bytes_max = store.size_in_use_bytes() + allowance_bytes
+        size_bytes_max = store.used_pages_bytes() + allowance_bytes
         gc_timeout = _Timeout(_GC_PAUSE_S, partial(store.resume_garbage_collection, transfer))
         log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))
 

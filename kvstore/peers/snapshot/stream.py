@@ -114,7 +114,7 @@ class SnapshotReader:
             applied_end=store.applied_end,
             revision=store.revision,
             keys=store.key_index.key_count,
-            size_bytes=store.size_in_use_bytes(),
+            size_bytes=store.used_pages_bytes(),
             history_version=history_version,
             first_row=first_row,
         )

@@ -331,7 +331,7 @@ class Proposals:
         while self.next_proposal_at() <= now:
             if (proposal := self._writes.queue.take(now)) is None:
                 return
-            self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()], now=now)
+            self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()])
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:

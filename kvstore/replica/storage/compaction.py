@@ -1,7 +1,7 @@
 """Which history is kept. `revision_to_compact` is the whole rule, and `AutoCompactor` gathers what it needs.
 
-The leader decides, and proposes an ordinary compaction. No write waits for one: the budget leaves as much room as the
-history takes, and a burst that uses all of it before the compaction is applied gets refused.
+The leader decides, and proposes an ordinary compaction. No write waits for one: history that exceeds its budget stays
+until the compaction is applied (`kvstore.replica.storage.quota`).
 
 Deleted keys are history like any other, so a large delete in a full store discards everything before it. Sparing older
 revisions would leave the space taken, because a compaction can only discard the oldest.

@@ -1,11 +1,16 @@
 """The leader's half of the storage quotas.
 
-Replicas collect garbage at their own pace, so their databases differ in size and cannot each check a quota when they
-apply a command. Instead, the leader measures its own database and writes the remaining room into each batch.
-`kvstore.state.alarms` charges the commands to that room, with the same result on every replica.
+The database's quota counts the bytes of the rows that are kept, not SQLite's pages, whose fill depends on the order of
+past writes. Two kinds of rows take no room from a write, until all rows together take twice the quota:
 
-Compacted rows do not count, up to the size of the quota again. Garbage collection can therefore yield to writes and
-wait for a backup, and a compaction makes room at once.
+- Compacted rows. Garbage collection can therefore yield to writes and wait for a backup.
+- History that yields to the quota. It can therefore stay until a write has really taken its place.
+
+The key index's quota bounds memory, so it lends no such room, and its history must yield before the quota is reached.
+
+Replicas collect garbage at their own pace and may have different quotas, so they cannot each check one when they apply
+a command. Instead, the leader writes its remaining room into each batch. `kvstore.state.alarms` charges the commands to
+that room, with the same result on every replica.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -23,17 +28,8 @@ from kvstore.state.put_batch import split_entry
 from kvstore.state.reader import StoreReader
 from kvstore.state.space import added_bytes, drop_values
 
-# With this much room, batches carry no limit and the database is measured only now and then, which saves time.
-_AMPLE_ROOM_BYTES: Final = 256 << 20
-_MEASURE_INTERVAL_S: Final = 0.1
+_AMPLE_ROOM_BYTES: Final = 256 << 20  # with this much room, batches carry no limit, which saves time
 _HISTORY_SHARE_MIN: Final = 1 / 64  # of a quota; discarding less would prevent an undo, and free next to nothing
-
-
-class Room(NamedTuple):
-    """What each quota has left: infinite without one, and negative beyond it."""
-
-    database_bytes: float
-    index_bytes: float
 
 
 class HistoryLimit(NamedTuple):
@@ -54,71 +50,65 @@ class Quota:
         self._config = config
         self._store = store
         self._database_bytes, self._index_bytes = config.quota_bytes or inf, config.index_quota_bytes or inf
-        self._history_share_min = _HISTORY_SHARE_MIN if config.history.yields_to_quota else inf
-        self.history_bytes_min = self._history_share_min * min(self._database_bytes, self._index_bytes)
-        self._ample_until = -inf
+        share = _HISTORY_SHARE_MIN if config.history.yields_to_quota else inf
+        self._database_history_min, self._index_history_min = share * self._database_bytes, share * self._index_bytes
+        self.history_bytes_min = min(self._database_history_min, self._index_history_min)
 
-    def room(self) -> Room:
-        """Measure what the applied slots leave of the quotas."""
-        store, quota_bytes = self._store, self._database_bytes
-        garbage_bytes = store.key_index.history_in_database.garbage_bytes(store.compacted_revision)
-        used_bytes = store.size_in_use_bytes() - min(garbage_bytes, quota_bytes)
-        return Room(quota_bytes - used_bytes, self._index_bytes - store.index_size_in_use_bytes())
+    def required_bytes(self) -> int:
+        """Return the database's size in use, without the history that would yield to writes."""
+        return self._store.live_bytes() + int(min(self._store.history_bytes(), self._database_history_min))
+
+    def _index_room_bytes(self) -> float:
+        return self._index_bytes - self._store.index_size_in_use_bytes()
+
+    def _index_history_bytes(self) -> int:
+        return self._store.key_index.history_in_index.kept_bytes(self._store.compacted_revision)
 
     def history_budgets(self) -> list[HistoryLimit]:
-        """Return the budgets that the history might exceed: half of what the current keys leave of each quota.
+        """Return what history may take: all that the current keys leave of the database, and 3/4 of it in the index.
 
-        There are none during NOSPACE. Writes are refused anyway, and the operator may want to undo what caused it.
+        There is no limit during NOSPACE. Writes are refused anyway, and the operator may want to undo what caused it.
         """
-        if not any(map(self._is_exceeded, self._smallest_budgets())) or self._has_alarm():
+        if self._has_alarm():
             return []
-        compacted = self._store.compacted_revision
+        index = self._store.key_index
+        database_bytes = self._database_bytes - self._store.live_bytes()
+        index_bytes = (self._index_room_bytes() + self._index_history_bytes()) * 3 / 4
         return [
-            HistoryLimit(history, max((room_bytes + history.kept_bytes(compacted)) / 2, bytes_min))
-            for (history, bytes_min), room_bytes in zip(self._smallest_budgets(), self.room(), strict=True)
+            HistoryLimit(index.history_in_database, max(database_bytes, self._database_history_min)),
+            HistoryLimit(index.history_in_index, max(index_bytes, self._index_history_min)),
         ]
 
     def is_short_of_collection(self) -> bool:
         """Return whether garbage has used up half of the space that it can take before writes are refused."""
         index, compacted = self._store.key_index, self._store.compacted_revision
-        # In the database, garbage is free up to the size of the quota. In the index, it takes from the room at once.
         if index.history_in_database.garbage_bytes(compacted) > self._database_bytes / 2:
             return True
-        index_room_bytes = max(self.room().index_bytes, 0)
-        return index.history_in_index.garbage_bytes(compacted) > index_room_bytes
-
-    def _smallest_budgets(self) -> tuple[HistoryLimit, HistoryLimit]:
-        index, share = self._store.key_index, self._history_share_min
-        return (
-            HistoryLimit(index.history_in_database, share * self._database_bytes),
-            HistoryLimit(index.history_in_index, share * self._index_bytes),
-        )
-
-    def _is_exceeded(self, limit: HistoryLimit) -> bool:
-        return limit.history.kept_bytes(self._store.compacted_revision) > limit.bytes_max
+        return index.history_in_index.garbage_bytes(compacted) > max(self._index_room_bytes(), 0)
 
     def _has_alarm(self) -> bool:
         return any(alarm.alarm == NOSPACE for alarm in self._store.alarms.all())
 
-    def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch], now: float) -> None:
+    def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch]) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
         if store.alarms.active and self._has_alarm() and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
-        if now < self._ample_until:
-            return
-        room = self.room()
-        if min(room) >= _AMPLE_ROOM_BYTES:
-            self._ample_until = now + _MEASURE_INTERVAL_S
-        of_database, of_index = self._smallest_budgets()
-        if room.index_bytes < 0:
+        index = store.key_index
+        stored_bytes = store.live_bytes() + index.history_in_database.stored_bytes
+        if index.memory_bytes > self._index_bytes and self._index_room_bytes() < 0:
             batch.quota_room.SetInParent()
-            can_yield = self._is_exceeded(of_index)
-        elif room.database_bytes < _AMPLE_ROOM_BYTES:
-            batch.quota_room.size_bytes = max(0, int(room.database_bytes) - self._added_bytes(unapplied))
-            can_yield = self._is_exceeded(of_database)
+            can_yield = self._index_history_bytes() > self._index_history_min
+        elif self._database_bytes - stored_bytes < _AMPLE_ROOM_BYTES:
+            room_bytes = self._database_bytes - self.required_bytes()
+            usable_bytes = min(room_bytes, 2 * self._database_bytes - stored_bytes)
+            if usable_bytes >= _AMPLE_ROOM_BYTES:
+                return
+            batch.quota_room.size_bytes = max(0, int(usable_bytes) - self._added_bytes(unapplied))
+            # Rewrites in flight take room only until they are applied, and the old values have become history.
+            can_yield = min(store.history_bytes(), room_bytes) > self._database_history_min
         else:
             return
         # Only an operator ends the alarm, so it is not raised while room may come back without one.

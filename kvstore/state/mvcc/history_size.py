@@ -8,8 +8,8 @@ replica: no command's result may depend on it.
 from bisect import bisect_left, bisect_right
 from typing import Final
 
-ROW_OVERHEAD_BYTES: Final = 160
-"""The approximate size of a row apart from its key, which it holds twice, and its value. It must never change."""
+ROW_OVERHEAD_BYTES: Final = 120
+"""About the least that a row takes in the file, apart from its key, which it holds twice, and its value."""
 
 _RESOLUTION: Final = 1024  # a size is exact to about this fraction of the whole
 
@@ -42,6 +42,11 @@ class HistorySize:
         """Forget what a compaction at `revision` frees, because it has been deleted."""
         index = self._last_mark(revision)
         del self._revisions[:index], self._totals[:index]
+
+    @property
+    def stored_bytes(self) -> int:
+        """The size of the history that garbage collection has not deleted, whether compacted or not."""
+        return self.total_bytes - self._totals[0]
 
     def kept_bytes(self, revision: int) -> int:
         """Return the size of the history that a compaction at `revision` keeps."""

@@ -10,6 +10,7 @@ A deleted key stays in the index until compaction removes its tombstone, but is 
 Counting live keys and finding a page of them therefore take O(log n), however many were deleted.
 """
 
+import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, islice, repeat
@@ -42,6 +43,7 @@ _VERSION: Final = slice(24, 32)  # 0 in a tombstone
 _LEASE: Final = slice(32, 40)
 _ZERO: Final = bytes(8)  # any of these fields with the value 0
 _LENGTH: Final = slice(48, 52)  # of the value
+_VERSION_LEASE_LENGTH: Final = struct.Struct(">24xq8s8xI9x")  # faster than three slices
 
 
 class KeyIndex:
@@ -51,12 +53,13 @@ class KeyIndex:
         memory_bytes: Estimated memory of the index.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
         detached_leases: The leases that have lost a key, in order. It is emptied after each command.
+        live_bytes: The size of the live keys' newest rows in the database.
         history_in_database: The size of the rows that are superseded, and of tombstones.
         history_in_index: The part of `memory_bytes` that deleted keys take. It still counts those created again.
     """
 
     def __init__(self) -> None:
-        self.memory_bytes = 0
+        self.memory_bytes = self.live_bytes = 0
         self.last_tombstone_row = 0
         self.detached_leases: dict[int, None] = {}
         self.history_in_database, self.history_in_index = HistorySize(), HistorySize()
@@ -77,7 +80,9 @@ class KeyIndex:
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
-        self.memory_bytes = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
+        key_bytes = sum(map(len, keys))
+        self.live_bytes += (len(keys) - len(deleted)) * ROW_OVERHEAD_BYTES + 2 * (key_bytes - sum(map(len, deleted)))
+        self.memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
         # Each entry of `leased` starts with a lease id, whose bytes are already part of the overhead.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
         self._leased.update(leased)
@@ -203,7 +208,7 @@ class KeyIndex:
             start = (int.from_bytes(packed) + 1).to_bytes(len(_ZERO))
 
     def __eq__(self, other: object) -> bool:
-        names = ("memory_bytes", "_shards", "_live", "_deleted", "_leased")
+        names = ("memory_bytes", "live_bytes", "_shards", "_live", "_deleted", "_leased")
         return isinstance(other, KeyIndex) and all(getattr(self, name) == getattr(other, name) for name in names)
 
     __hash__ = None  # type: ignore[assignment]
@@ -214,12 +219,17 @@ class KeyIndex:
         """Store the packed header of the key's newest row."""
         shard = self._shards[hash(key) % _SHARDS]
         old = shard.get(key)
-        is_live = header[_VERSION] != _ZERO
+        version, lease, value_length = _VERSION_LEASE_LENGTH.unpack(header)
+        is_live, row_bytes = version != 0, ROW_OVERHEAD_BYTES + 2 * len(key)
         if old is not None:  # a tombstone without a predecessor is from a compacted revision
             self._count_history(key, old, header)
-        if old is not None and old[_VERSION] == _ZERO:
-            self._subtract_deleted_bytes(old, key)
-        if not is_live:
+            if old[_VERSION] == _ZERO:
+                self._subtract_deleted_bytes(old, key)
+            else:
+                self.live_bytes -= row_bytes + int.from_bytes(old[_LENGTH])
+        if is_live:
+            self.live_bytes += row_bytes + value_length
+        else:
             self._add_deleted_bytes(header, len(key) + _KEY_OVERHEAD_BYTES)
         if old is None:
             self.memory_bytes += len(key) + _KEY_OVERHEAD_BYTES
@@ -236,8 +246,8 @@ class KeyIndex:
             self._add_to_journal(header, key, 1 if is_live else -1)
         shard[key] = header
         old_lease = _ZERO if old is None else old[_LEASE]
-        if header[_LEASE] != old_lease:
-            self._change_lease(key, old_lease, header[_LEASE])
+        if lease != old_lease:
+            self._change_lease(key, old_lease, lease)
 
     def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
         """Count the row that `header` supersedes, unless that is a tombstone, and `header`'s own if it is one."""
@@ -248,19 +258,23 @@ class KeyIndex:
             self.history_in_database.add(row_bytes, revision)
             self.history_in_index.add(len(key) + _KEY_OVERHEAD_BYTES, revision)
 
-    def update_live_key_with_same_lease(self, key: bytes, header: bytes, old_value_length: int) -> None:
-        """Like `set`, but faster, for a live key that stays live and keeps its lease."""
+    def update_live_key_with_same_lease(
+        self, key: bytes, header: bytes, *, revision: int, length: int, old_length: int
+    ) -> None:
+        """Like `set`, but faster, for a live key that stays live and keeps its lease. The lengths are the values'."""
         self._shards[hash(key) % _SHARDS][key] = header
-        old_row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key) + old_value_length
-        self.history_in_database.add(old_row_bytes, int.from_bytes(header[_REVISION]))
+        self.live_bytes += length - old_length
+        self.history_in_database.add(ROW_OVERHEAD_BYTES + 2 * len(key) + old_length, revision)
 
-    def add_new_keys_without_lease(self, keys: list[bytes], headers: list[bytes]) -> None:
+    def add_new_keys_without_lease(self, keys: list[bytes], headers: list[bytes], *, value_bytes: int) -> None:
         """Add keys that are not in the index and have no lease. Their row ids must be consecutive."""
         shards, add = self._shards, self._live.add
         for key, header in zip(keys, headers, strict=True):
             shards[hash(key) % _SHARDS][key] = header
             add(key)
-        self.memory_bytes += sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
+        key_bytes = sum(map(len, keys))
+        self.memory_bytes += key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
+        self.live_bytes += len(keys) * ROW_OVERHEAD_BYTES + 2 * key_bytes + value_bytes
         self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
@@ -281,7 +295,10 @@ class KeyIndex:
         memory_bytes, revision = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES, int.from_bytes(tombstones[0][_REVISION])
         self._add_deleted_bytes(tombstones[0], memory_bytes)
         self.history_in_index.add(memory_bytes, revision)
-        self.history_in_database.add(2 * (len(keys) * ROW_OVERHEAD_BYTES + 2 * key_bytes) + value_bytes, revision)
+        tombstone_bytes = len(keys) * ROW_OVERHEAD_BYTES + 2 * key_bytes
+        old_row_bytes = tombstone_bytes + value_bytes
+        self.live_bytes -= old_row_bytes
+        self.history_in_database.add(old_row_bytes + tombstone_bytes, revision)
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
         sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
@@ -370,22 +387,26 @@ class KeyIndexLoader:
             return
         shards, deleted_or_leased, add_key = self._index._shards, self._deleted_or_leased, self._keys.append  # noqa: SLF001
         count_history, history = self._index._count_history, self._index.history_in_database  # noqa: SLF001
-        from_bytes = int.from_bytes
-        for key, header in zip(keys, headers, strict=True):
+        from_bytes, value_bytes = int.from_bytes, 0
+        fields = _VERSION_LEASE_LENGTH.iter_unpack(b"".join(headers))
+        for key, header, (version, lease, length) in zip(keys, headers, fields, strict=True):
             shard = shards[hash(key) % _SHARDS]
-            is_tombstone = header[_VERSION] == _ZERO
+            value_bytes += length
             if (old := shard.setdefault(key, header)) is header:  # this is the key's first row
                 add_key(key)
             else:
                 shard[key] = header
-                if deleted_or_leased.pop(key, None) or is_tombstone:
+                old_length = from_bytes(old[_LENGTH])
+                value_bytes -= old_length
+                if deleted_or_leased.pop(key, None) or not version:
                     count_history(key, old, header)
                 else:  # the same, inlined: with the calls, a million old versions load in 1.0 s instead of 0.6
-                    history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + from_bytes(old[_LENGTH])
+                    history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
                     if history.total_bytes >= history.next_mark_bytes:
                         history.mark(from_bytes(header[_REVISION]))
-            if is_tombstone or header[_LEASE] != _ZERO:
+            if not version or lease != _ZERO:
                 deleted_or_leased[key] = header
+        self._index.live_bytes += value_bytes  # `finish` adds the rest of the rows
         self._newest_header = headers[-1]
 
     def finish(self) -> KeyIndex:

@@ -90,6 +90,7 @@ class Keyspace:
             raise FutureRevision
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
+        self.index.history_in_database.mark(self.revision)  # so that compacting everything leaves exactly nothing
 
     def bump_revision_to(self, revision: int) -> None:
         """Advance to `revision` and mark all earlier history compacted.
@@ -312,7 +313,9 @@ class Keyspace:
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
         if version and old_version and lease == old_lease:
-            self.index.update_live_key_with_same_lease(key, packed, old_length)
+            self.index.update_live_key_with_same_lease(
+                key, packed, revision=revision, length=len(value), old_length=old_length
+            )
         else:
             self.index.set(key, packed)
 
@@ -326,7 +329,7 @@ class Keyspace:
         records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
         headers = self._extend(keys, values, records, old, (created, versions, leases))
         if old.count(_NO_HEADER) == len(keys) and not any(leases):
-            self.index.add_new_keys_without_lease(keys, headers)
+            self.index.add_new_keys_without_lease(keys, headers, value_bytes=sum(map(len, values)))
         else:
             for key, header in zip(keys, headers, strict=True):
                 self.index.set(key, header)

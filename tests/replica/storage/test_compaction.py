@@ -137,7 +137,7 @@ def fill(cluster: Cluster, leader: Member, share: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("live_share", "pause_s"), [(0.0, 0.0), (0.5, 0.05), (0.85, 0.0)])
-def test_rewriting_ten_quotas_keeps_half_of_the_room_as_history(live_share: float, pause_s: float) -> None:
+def test_rewriting_ten_quotas_keeps_the_room_as_history(live_share: float, pause_s: float) -> None:
     """Without pauses no time passes, so no timer helps."""
     cluster, leader = start(use_state_checker=False)
     fill(cluster, leader, live_share)
@@ -146,7 +146,7 @@ def test_rewriting_ten_quotas_keeps_half_of_the_room_as_history(live_share: floa
         assert not isinstance(cluster.write(leader, put("hot", VALUE)), Rejection)
         cluster.run(pause_s)
         kept.append(store.revision - store.compacted_revision)
-    assert 0.25 <= min(kept[500:]) / (100 * (1 - live_share)) < max(kept[500:]) / (100 * (1 - live_share)) <= 0.65
+    assert 0.7 <= min(kept[500:]) / (100 * (1 - live_share)) < max(kept[500:]) / (100 * (1 - live_share)) <= 1.1
     assert leader.replica.compactor.early_count > 0
 
 
@@ -231,7 +231,7 @@ def test_garbage_that_a_reader_needs_is_bounded_and_raises_no_alarm() -> None:
     cluster, leader = start(use_state_checker=False)
     with leader.store.pin(1):
         assert not all(write(cluster, leader, put("hot", VALUE)) for _ in range(250))
-        assert QUOTA_BYTES < leader.store.size_in_use_bytes() < 2.05 * QUOTA_BYTES
+        assert QUOTA_BYTES < leader.store.used_pages_bytes() < 2.1 * QUOTA_BYTES
     cluster.run(0.1)
     assert write(cluster, leader, put("hot", VALUE))
 

@@ -185,14 +185,14 @@ def test_vacuum_shrinks_file_in_steps_and_keeps_a_reserve(tmp_path):
     assert not store.vacuum(pages_max=10)
     collect_garbage(store)
     full = store.size_bytes()
-    assert store.size_in_use_bytes() < full // 10
+    assert store.used_pages_bytes() < full // 10
     assert store.vacuum(pages_max=10)
     # SQLite may also free pointer-map pages.
     assert full - 12 * PAGE_BYTES <= store.size_bytes() <= full - 10 * PAGE_BYTES
     while store.vacuum(pages_max=100):
         pass
     # One free page is kept for every four in use.
-    assert store.size_bytes() - store.size_in_use_bytes() == store.size_in_use_bytes() // 4 // PAGE_BYTES * PAGE_BYTES
+    assert store.size_bytes() - store.used_pages_bytes() == store.used_pages_bytes() // 4 // PAGE_BYTES * PAGE_BYTES
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     assert (tmp_path / "state.db").stat().st_size == store.size_bytes()
     connection.close()

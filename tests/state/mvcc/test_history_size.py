@@ -50,6 +50,8 @@ def test_size_matches_the_rows(seed: int) -> None:
         loader = KeyIndexLoader(in_background=True)  # as for a snapshot
         for page in store._rows.all_keys_and_headers():
             loader.add(*page)
+        live = f"SELECT {_SIZE} FROM revisions old WHERE version AND id NOT IN (SELECT previous FROM revisions)"
+        assert store.key_index.live_bytes == loader.finish().live_bytes == store._connection.execute(live).fetchone()[0]
         for history in (store.key_index.history_in_database, loader.finish().history_in_database):
             for revision in range(store.compacted_revision, store.revision + 1):
                 assert history.kept_bytes(revision) == pytest.approx(freed_later(store._connection, revision), abs=500)

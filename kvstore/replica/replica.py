@@ -85,10 +85,10 @@ from kvstore.replica.requests.stopwatch import Downtime, Stopwatch
 from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.replica.steps import ReadLog, ReportLeadership, Respond, Send, Step
 from kvstore.replica.storage.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.maintainer import Maintainer
-from kvstore.replica.storage.maintenance import MaintenanceScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
@@ -480,16 +480,14 @@ class Replica:
         self._reads = LinearizableReads(config)
         self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max, encode_record=encode_record)
         self.quota = quota = Quota(config, store)
-        self._scheduler = MaintenanceScheduler(
+        self._scheduler = DiskScheduler(
             config,
             store,
             quota,
             commit=self.commit_state,
             first_slot=paxos.status().first_slot,
             log_bytes=log_bytes,
-            time_ms=lambda: clock.agreed_ms(self.membership.configuration) if clock else None,
         )
-        self.compactor = self._scheduler.compactor
         self._proposals = Proposals(
             paxos,
             self.writes,
@@ -506,11 +504,15 @@ class Replica:
             paxos,
             store,
             self._scheduler,
+            config=config,
+            quota=quota,
             log_queue=self.log_queue,
             corruption_check=self._corruption_check,
             submit=self.writes.submit_without_deduplication,
+            time_ms=lambda: clock.agreed_ms(self.membership.configuration) if clock else None,
             replay_end=downtime.batches_end if downtime else 0,
         )
+        self.compactor = maintainer.compactor
         self._applier = applier = Applier(
             paxos,
             store,

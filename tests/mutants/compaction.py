@@ -2,9 +2,9 @@
 
 from typing import Final
 
+from kvstore.replica.storage.disk_scheduler import GarbageCollectionScheduler
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.maintainer import Maintainer
-from kvstore.replica.storage.maintenance import GarbageCollectionScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.key_index import KeyIndexLoader
@@ -36,7 +36,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "checks the history's budget only on a timer",
-        Edit(Maintainer.on_applied, "self._scheduler.has_history_grown", "False"),
+        Edit(Maintainer.on_applied, "self._has_history_grown()", "False"),
         test=f"{_REPLICA}::test_rewriting_ten_quotas_keeps_the_room_as_history",
     ),
     Mutant(

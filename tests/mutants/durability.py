@@ -23,8 +23,8 @@ from kvstore.recovery import replica as recovery
 from kvstore.replica.leadership.handover import Handover
 from kvstore.replica.leadership.health import Health
 from kvstore.replica.requests.applier import Applier
+from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
-from kvstore.replica.storage.maintenance import MaintenanceScheduler
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
@@ -172,7 +172,7 @@ MUTANTS: Final = (
     # Log truncation
     Mutant(
         "truncates slots that no durable state contains",
-        Edit(MaintenanceScheduler.prepare_truncation, "target > self._store.durable_end", "False"),
+        Edit(DiskScheduler.prepare_truncation, "target > self._store.durable_end", "False"),
         test="tests/replica/storage/test_log_truncation.py::test_truncated_logs_survive_power_loss",
     ),
     Mutant(

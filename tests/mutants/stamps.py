@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.replica.requests.cluster_clock import ClusterClock
-from kvstore.replica.storage.maintenance import MaintenanceScheduler
+from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
@@ -18,7 +18,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "restarts the retention of history with the node",
-        Edit(MaintenanceScheduler.take_due_commands, "not self._has_recalled", "False"),
+        Edit(Maintainer._compact, "not self._has_recalled", "False"),
         test="tests/sim/test_downtime.py::test_retention_follows_the_stamps_across_short_runs",
     ),
     Mutant(

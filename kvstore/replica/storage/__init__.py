@@ -1,7 +1,7 @@
 """What is kept, and for how long.
 
-- `maintainer.py` is what the loop calls. Start here.
-- `maintenance.py` schedules the state's commits and checkpoints, and deletes compacted rows.
+- `maintainer.py` is what the loop calls, and proposes compactions and session expiries. Start here.
+- `disk_scheduler.py` schedules this node's commits and checkpoints, and deletes compacted rows.
 - `compaction.py` chooses the history of the keys to discard.
 - `log_truncation.py` chooses the slots of the log to discard.
 - `log_queue.py` holds the log's reads and writes while it is being synced.

@@ -1,30 +1,42 @@
-"""The last stage of the replica's loop, and the writes that a leader makes of its own accord to maintain the store."""
+"""The last stage of the replica's loop, and the writes that a leader makes of its own accord to maintain the store.
+
+The leader expires unused sessions and compacts history. It times both with its own clock and proposes them as log
+entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so that elections do not
+put the tasks off. Time without a leader does not count, because clients cannot retry during it. A starting node takes
+the age of the history from its stamps, so that restarts do not put off compaction either.
+"""
 
 from collections.abc import Callable, Iterator
 from math import inf
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, ExpireRetrySessions
+from kvproto.etcd.rpc_pb2 import CompactionRequest
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import LeadershipChanged
 from kvstore.paxos.messages import SnapshotOffer
 from kvstore.paxos.types import AcceptorId
+from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leadership.member_state import publish
 from kvstore.replica.messages import StateDigest
 from kvstore.replica.steps import CheckpointState, FetchSnapshot, Step
+from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler
 from kvstore.replica.storage.corruption import CorruptionCheck
 from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
+from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
-from kvstore.replica.storage.maintenance import MaintenanceScheduler
+from kvstore.replica.storage.quota import Quota
+from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.store import WRITABLE_PHASES, Phase, StoreMaintainer
 
 
 class Maintainer:
-    """Turns the tasks that `scheduler` finds due into steps and writes.
+    """Proposes the cluster's maintenance, and turns the local work that `scheduler` finds due into steps.
 
     Args:
         submit: Queues a write.
+        time_ms: Returns the cluster's Unix time, or None while that is unknown.
         replay_end: For the only voter, the slot after the last batch of its previous run; otherwise 0.
 
     Attributes:
@@ -35,11 +47,14 @@ class Maintainer:
         self,
         paxos: Paxos,
         store: StoreMaintainer,
-        scheduler: MaintenanceScheduler,
+        scheduler: DiskScheduler,
         *,
+        config: ReplicaConfig,
+        quota: Quota,
         log_queue: LogQueue,
         corruption_check: CorruptionCheck,
         submit: Callable[[Entry], None],
+        time_ms: Callable[[], int | None],
         replay_end: int,
     ) -> None:
         self._paxos = paxos
@@ -49,6 +64,13 @@ class Maintainer:
         self._corruption_check = corruption_check
         self._submit = submit
         self._disk_alarm = DiskAlarmProposer(paxos, store, submit=submit)
+        self._quota = quota
+        self._time_ms = time_ms
+        self.compactor = AutoCompactor(config.history, store, quota)
+        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
+        self._has_recalled = self._has_leader = False
+        self._leadership_changed_at = 0.0
+        self._next_history_bytes = inf
         self._replay_end = replay_end
         self._is_replaying = store.applied_end < replay_end
         self.propose_at = -inf
@@ -69,7 +91,7 @@ class Maintainer:
             first_slot = scheduler.prepare_truncation()
             if first_slot is not None and first_slot > self._paxos.status().first_slot:
                 self._log_queue.truncate(first_slot)
-            scheduler.run_due(now)  # collects garbage and commits
+            scheduler.run_due(now, is_leader=self._paxos.is_leader)  # collects garbage and commits
         # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
         if scheduler.needs_checkpoint and self._log_queue.syncing_since >= now:
             yield CheckpointState(scheduler.begin_checkpoint(now))
@@ -94,10 +116,27 @@ class Maintainer:
         self._disk_alarm.run(now)
         if self._is_replaying:
             return
-        commands = self._scheduler.take_due_commands(now)  # a follower keeps the timers running too
-        if self._paxos.is_leader:
-            for entry in commands:
-                self._submit(entry)
+        self._scheduler.wake_collector(now, has_history_grown=self._has_history_grown())
+        self._next_history_bytes = self._store.key_index.history_in_database.total_bytes + self._quota.history_bytes_min
+        if self._has_leader:  # a follower keeps the timers running too
+            self._expire_sessions(now)
+            self._compact(now)
+
+    def _has_history_grown(self) -> bool:
+        """Return whether to check the history's budget at once, because writes could outrun the timer."""
+        return self._store.key_index.history_in_database.total_bytes >= self._next_history_bytes
+
+    def _expire_sessions(self, now: float) -> None:
+        slot = self._slot_sampler.poll(now, counter=self._store.applied_end)
+        if slot is not None and self._paxos.is_leader and self._store.has_session_unused_since(slot):
+            self._submit(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))
+
+    def _compact(self, now: float) -> None:
+        if not self._has_recalled and (time_ms := self._time_ms()) is not None:
+            self._has_recalled = True
+            self.compactor.recall(now, time_ms=time_ms)
+        if (revision := self.compactor.poll(now, is_leader=self._paxos.is_leader)) is not None:
+            self._submit(Entry(principal=INTERNAL_PRINCIPAL, compaction=CompactionRequest(revision=revision)))
 
     def next_deadline(self) -> float:
         """Return when there is work. Heartbeats and election timers wake the node often enough for `propose_at`."""
@@ -117,7 +156,7 @@ class Maintainer:
     def on_applied(self, now: float, *, size_bytes: int) -> None:
         """Record that this iteration applied slots with a total size of `size_bytes`."""
         self._scheduler.on_applied(now, size_bytes=size_bytes)
-        if self._is_replaying or self._scheduler.has_history_grown:
+        if self._is_replaying or self._has_history_grown():
             self._is_replaying = self._store.applied_end < self._replay_end
             self.propose_at = -inf
 
@@ -127,6 +166,8 @@ class Maintainer:
 
     def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
         """Pause or resume the timers, and let a new leader act at once: an embedded store may be open for a moment."""
-        has_leader = change.leader is not None
-        self._scheduler.on_leadership_changed(now, has_leader=has_leader, is_leader=self._paxos.is_leader)
+        paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
+        self._has_leader, self._leadership_changed_at = change.leader is not None, now
+        self._slot_sampler.resume(paused_s=paused_s)
+        self.compactor.resume(paused_s=paused_s)
         self.propose_at = -inf

@@ -16,8 +16,8 @@ import pytest
 from kvstore.acceptor_log.directory import open_state_read_only
 from kvstore.paxos.types import Slot
 from kvstore.replica.config import HistoryRetention
-from kvstore.replica.storage import maintenance
-from kvstore.replica.storage.maintenance import GarbageCollectionScheduler, MaintenanceScheduler
+from kvstore.replica.storage import disk_scheduler
+from kvstore.replica.storage.disk_scheduler import DiskScheduler, GarbageCollectionScheduler
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
@@ -88,11 +88,9 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
     store.disable_automatic_checkpoints()
     config, now = replica_config(), 0.0
     commit = partial(store.commit_to_sqlite, NOTHING_UNLOGGED)
-    scheduler = MaintenanceScheduler(
-        config, store, Quota(config, store), commit=commit, first_slot=Slot(0), log_bytes=0
-    )
+    scheduler = DiskScheduler(config, store, Quota(config, store), commit=commit, first_slot=Slot(0), log_bytes=0)
     while scheduler.due_at < inf:
-        scheduler.run_due(now)
+        scheduler.run_due(now, is_leader=True)
         now += 1.0
         if scheduler.needs_checkpoint:
             scheduler.begin_checkpoint(now)()
@@ -148,7 +146,7 @@ def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
 
 
 def test_row_limit_forces_commit(monkeypatch) -> None:
-    monkeypatch.setattr(maintenance, "_COMMIT_ROWS_MAX", 4)
+    monkeypatch.setattr(disk_scheduler, "_COMMIT_ROWS_MAX", 4)
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     cluster.run(1.0)

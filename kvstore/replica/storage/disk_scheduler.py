@@ -1,27 +1,16 @@
-"""Background maintenance of a replica, run by `MaintenanceScheduler`.
+"""When a node commits and checkpoints its state, deletes compacted rows and truncates its log.
 
-Every replica commits its state machine's SQLite transaction, collects garbage and truncates its log.
-The leader also expires unused sessions and compacts MVCC history. It times these two tasks with its own clock and
-proposes them as log entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so
-that elections do not put the tasks off. Time without a leader does not count, because clients cannot retry during it.
-A starting node takes the age of the history from its stamps, so that restarts do not put off compaction either.
-
-Entries with `INTERNAL_PRINCIPAL` are authorized as coming from the node itself rather than from a user.
+Each node does these at its own pace. None of them changes a key or involves a peer.
 """
 
 from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from kvproto.command_pb2 import Entry, ExpireRetrySessions
-from kvproto.etcd.rpc_pb2 import CompactionRequest
-
 from kvstore.paxos.types import Slot
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler
 from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.quota import Quota
-from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.store import StoreMaintainer
 
 _COMMIT_INTERVAL_S: Final = 0.1
@@ -90,10 +79,10 @@ class GarbageCollectionScheduler:
         self._writes.clear()
 
 
-class MaintenanceScheduler:
-    """Runs the maintenance tasks. `first_slot` and `log_bytes` describe the log at start-up.
+class DiskScheduler:
+    """Schedules the work on this node's files. `first_slot` and `log_bytes` describe the log at start-up.
 
-    `commit` is `Replica.commit_state`. `time_ms` returns the cluster's Unix time, or None while that is unknown.
+    `commit` is `Replica.commit_state`.
 
     What several iterations of the node's loop have applied is committed in one SQLite transaction. The log is the
     durable copy, and slots lost in a crash are applied again. Committing every iteration would only add latency and
@@ -103,7 +92,6 @@ class MaintenanceScheduler:
         due_at: When to call `prepare_truncation` and `run_due`.
         needs_checkpoint: Whether to call `begin_checkpoint`.
         checkpointing_since: When the checkpoint in progress began, or inf if there is none.
-        has_history_grown: Whether to call `take_due_commands` at once, because writes could outrun a timer.
     """
 
     def __init__(
@@ -115,11 +103,8 @@ class MaintenanceScheduler:
         commit: Callable[[], None],
         first_slot: Slot,
         log_bytes: int,
-        time_ms: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._commit = commit
-        self._time_ms = time_ms
-        self._has_recalled = False
         self.log_retention = LogRetention(
             slots_max=config.log_slots_max,
             bytes_max=config.log_bytes_max,
@@ -127,49 +112,22 @@ class MaintenanceScheduler:
             applied_end=Slot(store.applied_end),
             log_bytes=log_bytes,
         )
-        self._quota = quota
         self._store = store
-        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
-        self.compactor = AutoCompactor(config.history, store, quota)
-        self.has_history_grown, self._next_history_bytes = False, inf
         self._collector = GarbageCollectionScheduler(store, quota)
         self._commit_at, self._uncommitted_bytes = inf, 0
         self.due_at = -inf
         self.needs_checkpoint = False
         self.checkpointing_since = inf
         self._truncation_target = first_slot
-        self._has_leader = self._is_leader = False
-        self._leadership_changed_at = 0.0
 
-    def take_due_commands(self, now: float) -> list[Entry]:
-        """Return session expiries and compactions, which a follower must discard. Losing or repeating one is safe."""
-        store, commands = self._store, []
-        if self.has_history_grown or self._collector.must_wake:
-            self.has_history_grown, self.due_at = False, now
-        self._next_history_bytes = store.key_index.history_in_database.total_bytes + self._quota.history_bytes_min
-        if not self._has_leader:
-            return []
-        if not self._has_recalled and (time_ms := self._time_ms()) is not None:
-            self._has_recalled = True
-            self.compactor.recall(now, time_ms=time_ms)
-        slot = self._slot_sampler.poll(now, counter=store.applied_end)
-        if slot is not None and store.has_session_unused_since(slot):
-            commands.append(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))
-        if (revision := self.compactor.poll(now, is_leader=self._is_leader)) is not None:
-            commands.append(Entry(principal=INTERNAL_PRINCIPAL, compaction=CompactionRequest(revision=revision)))
-        return commands
-
-    def on_leadership_changed(self, now: float, *, has_leader: bool, is_leader: bool) -> None:
-        """Pause or resume the timers of session expiry and compaction."""
-        paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
-        self._has_leader, self._is_leader, self._leadership_changed_at = has_leader, is_leader, now
-        self._slot_sampler.resume(paused_s=paused_s)
-        self.compactor.resume(paused_s=paused_s)
+    def wake_collector(self, now: float, *, has_history_grown: bool) -> None:
+        """Make garbage collection due if it has new work, or may have become urgent."""
+        if has_history_grown or self._collector.must_wake:
+            self.due_at = now
 
     def on_applied(self, now: float, *, size_bytes: int) -> None:
         """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`."""
         self._uncommitted_bytes += size_bytes
-        self.has_history_grown = self._store.key_index.history_in_database.total_bytes >= self._next_history_bytes
         if self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
             self.due_at = self._commit_at = now
         elif self._commit_at == inf:
@@ -195,9 +153,9 @@ class MaintenanceScheduler:
         self._truncation_target = target
         return target
 
-    def run_due(self, now: float) -> None:
+    def run_due(self, now: float, *, is_leader: bool) -> None:
         """Run the due tasks. Call this only in the store's `WRITABLE_PHASES`."""
-        has_collected = self._collector.run_due(now, is_leader=self._is_leader)
+        has_collected = self._collector.run_due(now, is_leader=is_leader)
         if now >= self._commit_at:
             self._commit()
             self._commit_at, self._uncommitted_bytes = inf, 0

@@ -2,7 +2,7 @@
 
 Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any,
 apart from the times in it. A block that begins with a comment such as `# app.yaml` is saved under that name.
-In a command, `REVISION` stands for that column of the table that the previous command printed.
+A compaction must use the revision in the table that the previous command printed.
 """
 
 import re
@@ -68,11 +68,10 @@ class Shell:
                 self.run(f"{'pytest' if 'def test_' in program else 'python'} -W error example.py")
 
     def run(self, command: str, expected: str = "") -> None:
-        if "REVISION" in command.split():
-            heading, row, *_ = filter(
-                None, (re.findall(r"\w[^│┃|]*\b", line) for line in self._last_output.splitlines())
-            )
-            command = command.replace("REVISION", row[heading.index("revision")])
+        if compaction := re.fullmatch(r"kv-client compaction (\d+)", command):
+            lines = (re.findall(r"\w[^│┃|]*\b", line) for line in self._last_output.splitlines())
+            heading, row = filter(None, lines)
+            assert compaction[1] == row[heading.index("revision")]
         if export := re.fullmatch(r"export (\w+)=(.*)", command):
             self._env[export[1]] = export[2]
         elif command.startswith("kv-server"):

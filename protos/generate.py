@@ -55,7 +55,8 @@ def generate(base: Path, package: str, target: Path) -> None:
     # protoc's own .proto files (google/protobuf/...) come with grpcio-tools.
     include = Path(protoc.__file__).parent / "_proto"
     command = ["protoc", f"-I{PROTOS}", f"-I{base}", f"-I{include}"]
-    with_services = [name for name in names if "\nservice " in (base / name).read_text()]
+    # A stub for etcd's services would call them under our package's name, which no server knows.
+    with_services = [name for name in names if "\nservice " in (base / name).read_text() and "/etcd/" not in name]
     for arguments in (
         [f"--python_out={target}", f"--pyi_out={target}", *names],
         [f"--grpc_python_out={target}", *with_services],

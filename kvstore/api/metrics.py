@@ -12,6 +12,7 @@ from typing import Final, Self
 
 from kvproto.command_pb2 import Increment, PutBatch
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -32,11 +33,11 @@ _SERVER_STREAMS: Final = ("KV/RangeStream", "Maintenance/Snapshot", "Election/Ob
 # These methods can wait indefinitely on a healthy node, so their latency is not recorded.
 _WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign")
 UNARY_PATHS: Final[dict[type, str]] = {
-    rpc.RangeRequest: "/etcdserverpb.KV/Range",
-    **dict.fromkeys((rpc.PutRequest, PutBatch, Increment), "/etcdserverpb.KV/Put"),
-    rpc.DeleteRangeRequest: "/etcdserverpb.KV/DeleteRange",
-    rpc.TxnRequest: "/etcdserverpb.KV/Txn",
-    rpc.LeaseRevokeRequest: "/etcdserverpb.Lease/LeaseRevoke",
+    rpc.RangeRequest: PATHS["KV/Range"],
+    **dict.fromkeys((rpc.PutRequest, PutBatch, Increment), PATHS["KV/Put"]),
+    rpc.DeleteRangeRequest: PATHS["KV/DeleteRange"],
+    rpc.TxnRequest: PATHS["KV/Txn"],
+    rpc.LeaseRevokeRequest: PATHS["Lease/LeaseRevoke"],
 }
 """The method under which each kind of request in a session stream is counted and audited."""
 

@@ -1,13 +1,10 @@
-"""The table of RPC methods: maps each gRPC path to its handler and message classes."""
+"""The table of RPC methods: maps each method of the .proto files to its handler and to who may call it."""
 
 from collections.abc import Callable
 from inspect import isasyncgenfunction
 from typing import Any
 
-from google.protobuf.message import Message
-from kvproto import callers_pb2, history_pb2, log_pb2, upgrade_pb2
-from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
-from kvproto.session_pb2 import ClientBatch, ServerBatch
+from kvproto.methods import PATHS, message_classes
 
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.interceptor import AuthInterceptor
@@ -26,20 +23,7 @@ from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
-SESSION_PATH = "/kvstore.session.v1.Session/Stream"
-
-ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
-"""The generated module for each of etcd's protobuf packages, in dependency order."""
-
-_PACKAGES = ETCD_PACKAGES | {own.DESCRIPTOR.package: own for own in (callers_pb2, history_pb2, log_pb2, upgrade_pb2)}
-
-_IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
-    "/etcdserverpb.KV/RangeStream": (rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse),
-    "/etcdserverpb.KV/Compact": (rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse),
-    "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
-    SESSION_PATH: (ClientBatch, ServerBatch),
-}
-"""The request and response classes that are not named after their method."""
+SESSION_PATH = PATHS["Session/Stream"]
 
 
 def all_methods(
@@ -78,81 +62,73 @@ def all_methods(
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
-        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, kv.put_group),
-        _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range, kv.write),
-        _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn, kv.txn_group),
-        _method("/etcdserverpb.KV/RangeStream", Policy.USER, kv.range_stream),
-        _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact),
-        _method("/etcdserverpb.Watch/Watch", Policy.USER, watches.watch, ends_without_leader=True),
-        _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant, leases.write),
-        _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke, leases.write),
-        _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive, ends_without_leader=True),
-        _method("/etcdserverpb.Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
-        _method("/etcdserverpb.Lease/LeaseLeases", Policy.USER, leases.leases),
-        _method("/v3lockpb.Lock/Lock", Policy.USER, locks.lock),
-        _method("/v3lockpb.Lock/Unlock", Policy.USER, locks.unlock),
-        _method("/v3electionpb.Election/Campaign", Policy.USER, elections.campaign),
-        _method("/v3electionpb.Election/Proclaim", Policy.USER, elections.proclaim),
-        _method("/v3electionpb.Election/Leader", Policy.USER, elections.leader),
-        _method("/v3electionpb.Election/Observe", Policy.USER, elections.observe),
-        _method("/v3electionpb.Election/Resign", Policy.USER, elections.resign),
-        _method("/etcdserverpb.Maintenance/Status", Policy.USER, maintenance.status),
-        _method("/etcdserverpb.Maintenance/Alarm", Policy.USER, maintenance.alarm),
-        _method("/etcdserverpb.Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
-        _method("/etcdserverpb.Maintenance/Downgrade", Policy.ROOT, maintenance.downgrade),
-        _method("/etcdserverpb.Maintenance/Hash", Policy.ROOT, maintenance.hash),
-        _method("/etcdserverpb.Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
-        _method("/etcdserverpb.Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),
-        _method("/etcdserverpb.Maintenance/Snapshot", Policy.ROOT, maintenance.snapshot),
-        _method("/etcdserverpb.Cluster/MemberList", Policy.USER_OR_PEER, cluster.member_list),  # joining nodes call it
-        _method("/etcdserverpb.Cluster/MemberAdd", Policy.ROOT, cluster.member_add),
-        _method("/etcdserverpb.Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
-        _method("/etcdserverpb.Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),
-        _method("/etcdserverpb.Cluster/MemberPromote", Policy.ROOT, cluster.member_promote),
+        _method("KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
+        _method("KV/Put", Policy.USER, kv.put, kv.put_group),
+        _method("KV/DeleteRange", Policy.USER, kv.delete_range, kv.write),
+        _method("KV/Txn", Policy.USER, kv.txn, kv.txn_group),
+        _method("KV/RangeStream", Policy.USER, kv.range_stream),
+        _method("KV/Compact", Policy.ROOT, kv.compact),
+        _method("Watch/Watch", Policy.USER, watches.watch, ends_without_leader=True),
+        _method("Lease/LeaseGrant", Policy.USER, leases.grant, leases.write),
+        _method("Lease/LeaseRevoke", Policy.USER, leases.revoke, leases.write),
+        _method("Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive, ends_without_leader=True),
+        _method("Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
+        _method("Lease/LeaseLeases", Policy.USER, leases.leases),
+        _method("Lock/Lock", Policy.USER, locks.lock),
+        _method("Lock/Unlock", Policy.USER, locks.unlock),
+        _method("Election/Campaign", Policy.USER, elections.campaign),
+        _method("Election/Proclaim", Policy.USER, elections.proclaim),
+        _method("Election/Leader", Policy.USER, elections.leader),
+        _method("Election/Observe", Policy.USER, elections.observe),
+        _method("Election/Resign", Policy.USER, elections.resign),
+        _method("Maintenance/Status", Policy.USER, maintenance.status),
+        _method("Maintenance/Alarm", Policy.USER, maintenance.alarm),
+        _method("Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
+        _method("Maintenance/Downgrade", Policy.ROOT, maintenance.downgrade),
+        _method("Maintenance/Hash", Policy.ROOT, maintenance.hash),
+        _method("Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
+        _method("Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),
+        _method("Maintenance/Snapshot", Policy.ROOT, maintenance.snapshot),
+        _method("Cluster/MemberList", Policy.USER_OR_PEER, cluster.member_list),  # joining nodes call it
+        _method("Cluster/MemberAdd", Policy.ROOT, cluster.member_add),
+        _method("Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
+        _method("Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),
+        _method("Cluster/MemberPromote", Policy.ROOT, cluster.member_promote),
         # `auth.change` serves every method that modifies users, roles or whether authentication is enabled.
-        _method("/etcdserverpb.Auth/AuthEnable", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/AuthDisable", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/AuthStatus", Policy.ROOT, auth.status),
-        _method("/etcdserverpb.Auth/Authenticate", Policy.PUBLIC, auth.authenticate),
-        _method("/etcdserverpb.Auth/UserAdd", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/UserGet", Policy.USER, auth.user_get),
-        _method("/etcdserverpb.Auth/UserList", Policy.ROOT, auth.user_list),
-        _method("/etcdserverpb.Auth/UserDelete", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/UserChangePassword", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/UserGrantRole", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/UserRevokeRole", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/RoleAdd", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/RoleGet", Policy.USER, auth.role_get),
-        _method("/etcdserverpb.Auth/RoleList", Policy.ROOT, auth.role_list),
-        _method("/etcdserverpb.Auth/RoleDelete", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/RoleGrantPermission", Policy.ROOT, auth.change),
-        _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
-        _method("/kvstore.callers.v1.Callers/CallerList", Policy.ROOT, list_callers),
-        _method("/kvstore.upgrade.v1.Upgrade/UpgradeFinalize", Policy.ROOT, cluster.finalize_upgrade),
-        _method("/kvstore.log.v1.Log/LogRead", Policy.ROOT, maintenance.read_log),
-        _method("/kvstore.history.v1.History/StampList", Policy.USER, history.stamp_list),
-        _method("/kvstore.history.v1.History/RevisionAt", Policy.USER, history.revision_at),
-        _method("/kvstore.history.v1.History/Usage", Policy.ROOT, history.usage),
-        _method(SESSION_PATH, Policy.USER, sessions.stream, is_multiplexed=True),
+        _method("Auth/AuthEnable", Policy.ROOT, auth.change),
+        _method("Auth/AuthDisable", Policy.ROOT, auth.change),
+        _method("Auth/AuthStatus", Policy.ROOT, auth.status),
+        _method("Auth/Authenticate", Policy.PUBLIC, auth.authenticate),
+        _method("Auth/UserAdd", Policy.ROOT, auth.change),
+        _method("Auth/UserGet", Policy.USER, auth.user_get),
+        _method("Auth/UserList", Policy.ROOT, auth.user_list),
+        _method("Auth/UserDelete", Policy.ROOT, auth.change),
+        _method("Auth/UserChangePassword", Policy.ROOT, auth.change),
+        _method("Auth/UserGrantRole", Policy.ROOT, auth.change),
+        _method("Auth/UserRevokeRole", Policy.ROOT, auth.change),
+        _method("Auth/RoleAdd", Policy.ROOT, auth.change),
+        _method("Auth/RoleGet", Policy.USER, auth.role_get),
+        _method("Auth/RoleList", Policy.ROOT, auth.role_list),
+        _method("Auth/RoleDelete", Policy.ROOT, auth.change),
+        _method("Auth/RoleGrantPermission", Policy.ROOT, auth.change),
+        _method("Auth/RoleRevokePermission", Policy.ROOT, auth.change),
+        _method("Callers/CallerList", Policy.ROOT, list_callers),
+        _method("Upgrade/UpgradeFinalize", Policy.ROOT, cluster.finalize_upgrade),
+        _method("Log/LogRead", Policy.ROOT, maintenance.read_log),
+        _method("History/StampList", Policy.USER, history.stamp_list),
+        _method("History/RevisionAt", Policy.USER, history.revision_at),
+        _method("History/Usage", Policy.ROOT, history.usage),
+        _method("Session/Stream", Policy.USER, sessions.stream, is_multiplexed=True),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect
     return {method.path: protect(method) for method in methods}
 
 
 def _method(
-    path: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
+    name: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
 ) -> Method:
     """Describe a method. It is a streaming one if `handler` is an async generator."""
-    messages = _IRREGULAR_MESSAGES.get(path) or _messages_named_after(path)
+    path, messages = PATHS[name], message_classes(name)
     if isasyncgenfunction(handler):
         return Method(path, *messages, policy=policy, stream_handler=handler, **traits)
     return Method(path, *messages, policy=policy, handler=handler, group_handler=group_handler)
-
-
-def _messages_named_after(path: str) -> tuple[type[Message], type[Message]]:
-    _, service, name = path.split("/")
-    module = _PACKAGES[service.rpartition(".")[0]]
-    if service == "etcdserverpb.Auth":
-        name = f"Auth{name.removeprefix('Auth')}"
-    return getattr(module, f"{name}Request"), getattr(module, f"{name}Response")

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 
 from kvclient.model.arguments import Duration, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, single_key, to_bytes
@@ -35,7 +36,7 @@ _Keyed = TypeVar("_Keyed", Comparison, Operation[Any])
 # gRPC metadata that makes a node without a leader reject the request immediately, before proposing it.
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
-TXN_METHOD: Final = "/etcdserverpb.KV/Txn"
+TXN_METHOD: Final = PATHS["KV/Txn"]
 PAGE_BYTES: Final = 1 << 20
 FIRST_PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
@@ -148,7 +149,7 @@ def status(endpoint: str) -> Call[EndpointStatus]:
             revision=response.header.revision,
         )
 
-    method, request = "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(with_release=True)
+    method, request = PATHS["Maintenance/Status"], rpc.StatusRequest(with_release=True)
     return Call(method, request, rpc.StatusResponse, parse, is_read=True, needs_leader=False)
 
 
@@ -158,7 +159,7 @@ def members(*, serializable: bool = False, with_details: bool = True) -> Call[tu
     def parse(response: rpc.MemberListResponse) -> tuple[Member, ...]:
         return tuple(map(parse_member, response.members))
 
-    method = "/etcdserverpb.Cluster/MemberList"
+    method = PATHS["Cluster/MemberList"]
     request = rpc.MemberListRequest(linearizable=not serializable, with_details=with_details)
     return Call(method, request, rpc.MemberListResponse, parse, is_read=True, needs_leader=not serializable)
 
@@ -188,12 +189,12 @@ def parse_member(member: rpc.Member) -> Member:
 
 def put(key: Text, value: Text, lease: int = 0) -> Call[PutResult]:
     request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease)
-    return Call("/etcdserverpb.KV/Put", request, rpc.PutResponse, parse_put, is_read=False)
+    return Call(PATHS["KV/Put"], request, rpc.PutResponse, parse_put, is_read=False)
 
 
 def delete(key_range: KeyRange) -> Call[DeleteResult]:
     request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
-    return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
+    return Call(PATHS["KV/DeleteRange"], request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
 
 def new_lease_id() -> int:
@@ -206,12 +207,12 @@ def grant_call(ttl_s: int, *, lease_id: int, ends_with_keys: bool = False) -> Ca
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
 
     request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease_id, ends_with_keys=ends_with_keys)
-    return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, parse, is_read=False)
+    return Call(PATHS["Lease/LeaseGrant"], request, rpc.LeaseGrantResponse, parse, is_read=False)
 
 
 def revoke_call(lease_id: int) -> Call[int]:
     request = rpc.LeaseRevokeRequest(ID=lease_id)
-    method = "/etcdserverpb.Lease/LeaseRevoke"
+    method = PATHS["Lease/LeaseRevoke"]
     return Call(method, request, rpc.LeaseRevokeResponse, lambda response: response.header.revision, is_read=False)
 
 
@@ -283,7 +284,7 @@ def _range_request(key_range: KeyRange) -> rpc.RangeRequest:
 
 def _range_call(request: rpc.RangeRequest, parse: Callable[[rpc.RangeResponse], T]) -> Call[T]:
     needs_leader = not request.serializable
-    return Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True, needs_leader=needs_leader)
+    return Call(PATHS["KV/Range"], request, rpc.RangeResponse, parse, is_read=True, needs_leader=needs_leader)
 
 
 def _encode_comparison(codec: Codec[Any], comparison: Comparison) -> rpc.Compare:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 
 from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.clock import monotonic
@@ -193,7 +194,7 @@ class ConnectionPool:
                 metadata = (*metadata, ("token", self._token)) if self._token else metadata
                 return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
             if self._login is None or (self._login.done() and monotonic() >= self._next_login_at):
-                stream = connection.open("/etcdserverpb.Auth/Authenticate", REQUIRE_LEADER, is_safe_to_retry=True)
+                stream = connection.open(PATHS["Auth/Authenticate"], REQUIRE_LEADER, is_safe_to_retry=True)
                 self._login = start_task(self._log_in(stream, endpoint))
             login = self._login  # shared by all calls, and independent of their deadlines
             await asyncio.wait([login], timeout=deadline - monotonic())

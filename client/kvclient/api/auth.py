@@ -5,6 +5,7 @@ from typing import Any, Literal, get_args
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS, message_classes
 
 from kvclient._connection.calls import Call
 from kvclient._connection.manager import ConnectionManager
@@ -202,6 +203,6 @@ class AsyncAuth:
         )
 
     async def _call(self, name: str, request: Message, timeout: Duration | None, *, is_read: bool = False) -> Any:
-        response_class = getattr(rpc, type(request).__name__.replace("Request", "Response"))
-        call = Call(f"/etcdserverpb.Auth/{name}", request, response_class, lambda response: response, is_read=is_read)
+        _, response_class = message_classes(f"Auth/{name}")
+        call = Call(PATHS[f"Auth/{name}"], request, response_class, lambda response: response, is_read=is_read)
         return await self._connections.run_unary(call, timeout)

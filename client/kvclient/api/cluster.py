@@ -5,6 +5,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS, message_classes
 from kvproto.upgrade_pb2 import UpgradeFinalizeRequest, UpgradeFinalizeResponse
 
 from kvclient._connection.calls import Call, parse_member
@@ -108,7 +109,7 @@ class AsyncCluster:
             FailedPrecondition: If a member runs an older release than the others, or does not respond.
         """
         call = Call(
-            "/kvstore.upgrade.v1.Upgrade/UpgradeFinalize",
+            PATHS["Upgrade/UpgradeFinalize"],
             UpgradeFinalizeRequest(),
             UpgradeFinalizeResponse,
             lambda response: int(response.cluster_version),
@@ -118,6 +119,6 @@ class AsyncCluster:
         return await self._connections.run_unary(call, timeout)
 
     async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
-        method, response_class = f"/etcdserverpb.Cluster/{name}", getattr(rpc, f"{name}Response")
+        method, (_, response_class) = PATHS[f"Cluster/{name}"], message_classes(f"Cluster/{name}")
         call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)

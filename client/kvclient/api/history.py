@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final, Generic, TypeAlias
 
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
+from kvproto.methods import PATHS
 
 from kvclient._connection import calls
 from kvclient._connection.clock import monotonic
@@ -34,7 +35,6 @@ Moment: TypeAlias = int | datetime | timedelta | str
 """A revision, a time, a duration ago on the cluster's clock, or text for `parse_moment`. A naive time is local."""
 
 _PROGRESS_POLL_S: Final = 0.02
-_SERVICE: Final = "/kvstore.history.v1.History"
 _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10  # per request
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -164,7 +164,7 @@ class History(Generic[V]):
         return stamps
 
     async def _list_stamps(self, request: StampListRequest) -> list[tuple[int, str]]:
-        call = calls.Call(f"{_SERVICE}/StampList", request, StampListResponse, lambda found: found, is_read=True)
+        call = calls.Call(PATHS["History/StampList"], request, StampListResponse, lambda found: found, is_read=True)
         try:
             response = await self._connections.run_unary(call, self._timeout_s)
         except Unsupported:
@@ -197,7 +197,7 @@ class History(Generic[V]):
 
     async def _look_up(self, request: RevisionAtRequest) -> RevisionAtResponse:
         call: calls.Call[RevisionAtResponse]
-        call = calls.Call(f"{_SERVICE}/RevisionAt", request, RevisionAtResponse, lambda found: found, is_read=True)
+        call = calls.Call(PATHS["History/RevisionAt"], request, RevisionAtResponse, lambda found: found, is_read=True)
         return await self._connections.run_unary(call, self._timeout_s)
 
     async def _locate(self, moment: Moment) -> _State:

@@ -21,6 +21,7 @@ from typing import Any, Final, NoReturn, Self, TypeVar
 from weakref import WeakSet
 
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 
 from kvclient._connection.calls import Call, get, new_lease_id, revoke_call
 from kvclient._connection.context import remaining_s
@@ -61,7 +62,7 @@ def keep_alive_call(lease_id: int) -> Call[int]:
     # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
     # It counts as a read because it is safe to repeat.
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
-    method = "/etcdserverpb.Lease/LeaseKeepAlive"
+    method = PATHS["Lease/LeaseKeepAlive"]
     return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
 
 
@@ -74,7 +75,7 @@ def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
         return LeaseStatus(response.ID, response.grantedTTL, response.TTL, tuple(response.keys))
 
     request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
-    return Call("/etcdserverpb.Lease/LeaseTimeToLive", request, rpc.LeaseTimeToLiveResponse, parse, is_read=True)
+    return Call(PATHS["Lease/LeaseTimeToLive"], request, rpc.LeaseTimeToLiveResponse, parse, is_read=True)
 
 
 def list_call() -> Call[tuple[int, ...]]:
@@ -83,9 +84,7 @@ def list_call() -> Call[tuple[int, ...]]:
     def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
         return tuple(lease.ID for lease in response.leases)
 
-    return Call(
-        "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True
-    )
+    return Call(PATHS["Lease/LeaseLeases"], rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True)
 
 
 class LeaseDeadline:

@@ -16,6 +16,7 @@ from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
+from kvproto.methods import PATHS
 
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_
 from kvclient._connection.clock import monotonic
@@ -30,7 +31,6 @@ from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
 
-_SERVICE: Final = "/etcdserverpb.Maintenance"
 _CATCH_UP_POLL_S: Final = 0.02
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
@@ -47,7 +47,7 @@ def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
         return EndpointHash(endpoint, hash=response.hash, revision=revision, compact_revision=response.compact_revision)
 
     request = rpc.HashKVRequest(revision=revision)
-    return Call(f"{_SERVICE}/HashKV", request, rpc.HashKVResponse, parse, is_read=True, needs_leader=False)
+    return Call(PATHS["Maintenance/HashKV"], request, rpc.HashKVResponse, parse, is_read=True, needs_leader=False)
 
 
 class _TrailingDigest:
@@ -87,7 +87,7 @@ async def _download_from(
     pool = connections.pool()
     # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
     # download would then have to start over.
-    stream = await pool.open(endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, is_safe_to_retry=False)
+    stream = await pool.open(endpoint, PATHS["Maintenance/Snapshot"], REQUIRE_LEADER, is_safe_to_retry=False)
     if isinstance(stream, Failure):
         return stream
     with stream:
@@ -150,18 +150,20 @@ class AsyncMaintenance:
         deadline = monotonic() + self._connections.context.timeout_or_default(timeout)
         revision = await to_revision(self._connections, revision, timeout)
         request = rpc.CompactionRequest(revision=revision, physical=physical)
-        call = Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, lambda _: None, is_read=False)
+        call = Call(PATHS["KV/Compact"], request, rpc.CompactionResponse, lambda _: None, is_read=False)
         await self._connections.run_unary(call, remaining_s(deadline, monotonic()))
 
     async def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
         """List the active alarms."""
-        call = Call(f"{_SERVICE}/Alarm", rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
+        call = Call(
+            PATHS["Maintenance/Alarm"], rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True
+        )
         return await self._connections.run_unary(call, timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
         """Clear an alarm that `alarms` returned. Fix its cause first."""
         request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
-        call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
+        call = Call(PATHS["Maintenance/Alarm"], request, rpc.AlarmResponse, _parse_alarms, is_read=False)
         await self._connections.run_unary(call, timeout)
 
     async def hash_kv(self, revision: Moment = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
@@ -201,7 +203,7 @@ class AsyncMaintenance:
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
         """
-        method, request = "/kvstore.callers.v1.Callers/CallerList", CallerListRequest()
+        method, request = PATHS["Callers/CallerList"], CallerListRequest()
         call = Call(method, request, CallerListResponse, lambda response: response, is_read=True, needs_leader=False)
         timeout_s = self._connections.context.timeout_or_default(timeout)
 
@@ -227,7 +229,7 @@ class AsyncMaintenance:
         def parse(response: UsageResponse) -> tuple[PrefixUsage, ...]:
             return tuple(PrefixUsage(u.prefix, u.keys, u.live_bytes, u.history_bytes) for u in response.prefixes)
 
-        method, request = "/kvstore.history.v1.History/Usage", UsageRequest(prefix=to_bytes(prefix))
+        method, request = PATHS["History/Usage"], UsageRequest(prefix=to_bytes(prefix))
         return await self._connections.run_unary(Call(method, request, UsageResponse, parse, is_read=True), timeout)
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
@@ -246,7 +248,7 @@ class AsyncMaintenance:
             raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
         leader = max(leaders, key=lambda status: status.ballot_round)  # the counterpart of Raft's term
         request = rpc.MoveLeaderRequest(targetID=member_id)
-        call = Call(f"{_SERVICE}/MoveLeader", request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
+        call = Call(PATHS["Maintenance/MoveLeader"], request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
         await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, monotonic()))
 
     async def defragment(self, *, timeout: Duration | None = None) -> None:
@@ -257,7 +259,7 @@ class AsyncMaintenance:
         Args:
             timeout: Time limit per endpoint in seconds.
         """
-        method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
+        method, request = PATHS["Maintenance/Defragment"], rpc.DefragmentRequest()
         call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
         for endpoint in tuple(self._connections.context.endpoints):
             await self._call_endpoint(call, endpoint, self._connections.context.timeout_or_default(timeout))
@@ -293,7 +295,7 @@ class AsyncMaintenance:
         Args:
             first_slot: The position of the page's first value.
         """
-        method, request = "/kvstore.log.v1.Log/LogRead", LogReadRequest(first_slot=first_slot)
+        method, request = PATHS["Log/LogRead"], LogReadRequest(first_slot=first_slot)
         call: Call[LogReadResponse] = Call(method, request, LogReadResponse, lambda page: page, is_read=True)
         page = await self._connections.run_unary(call, timeout)
         if not page.is_truncated:

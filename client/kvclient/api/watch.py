@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, NamedTuple, Self
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
@@ -38,7 +39,7 @@ from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import Event, V
 from kvclient.model.values import Codec, check_codec, decode_event
 
-_WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
+_WATCH_METHOD: Final = PATHS["Watch/Watch"]
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
 
 

@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
+from kvproto.methods import PATHS
 from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -41,16 +42,16 @@ MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
 
 READ_ONLY_PATHS: Final = (
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.KV/RangeStream",
-    "/etcdserverpb.Watch/Watch",
-    "/etcdserverpb.Lease/LeaseTimeToLive",
-    "/etcdserverpb.Lease/LeaseLeases",
-    "/etcdserverpb.Cluster/MemberList",
-    "/etcdserverpb.Maintenance/Status",
-    "/etcdserverpb.Maintenance/Hash",
-    "/etcdserverpb.Maintenance/HashKV",
-    "/etcdserverpb.Maintenance/Snapshot",
+    PATHS["KV/Range"],
+    PATHS["KV/RangeStream"],
+    PATHS["Watch/Watch"],
+    PATHS["Lease/LeaseTimeToLive"],
+    PATHS["Lease/LeaseLeases"],
+    PATHS["Cluster/MemberList"],
+    PATHS["Maintenance/Status"],
+    PATHS["Maintenance/Hash"],
+    PATHS["Maintenance/HashKV"],
+    PATHS["Maintenance/Snapshot"],
 )
 """RPCs that never write. For all others, a `NotReady` error also tells the client that no write was proposed.
 

@@ -1,7 +1,7 @@
 """gRPC server reflection, for tools such as grpcurl.
 
-The generated messages are in the package `kvproto.etcd` and have no service descriptors. Reflection therefore uses a
-separate descriptor pool, with the messages moved to etcd's packages and the services built from the served methods.
+The generated messages and services are in the package `kvproto.etcd`. Reflection therefore uses a separate descriptor
+pool, in which they are moved to etcd's packages.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -13,17 +13,17 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.reflection import SERVICE_NAME, aio  # type: ignore[attr-defined] # missing from the stubs
-from kvproto import callers_pb2, command_pb2, history_pb2, log_pb2, session_pb2, upgrade_pb2
+from kvproto import command_pb2
 from kvproto.etcd import rpc_pb2
+from kvproto.methods import ETCD_PACKAGES, OWN_PACKAGES
 
 from kvstore.api import Method, Policy
-from kvstore.api.registry import ETCD_PACKAGES
 
 
 def reflection_method(methods: Collection[Method]) -> Method:
     """Return a reflection method that describes `methods` and itself."""
     services = sorted({method.service for method in methods} | {SERVICE_NAME})
-    servicer = aio.ReflectionServicer(services, _pool(methods))  # type: ignore[attr-defined]
+    servicer = aio.ReflectionServicer(services, _pool())  # type: ignore[attr-defined]
     return Method(
         f"/{SERVICE_NAME}/ServerReflectionInfo",
         request_class=reflection_pb2.ServerReflectionRequest,
@@ -33,34 +33,23 @@ def reflection_method(methods: Collection[Method]) -> Method:
     )
 
 
-def _pool(methods: Collection[Method]) -> DescriptorPool:
+def _pool() -> DescriptorPool:
     pool = DescriptorPool()
-    own = (rpc_pb2, command_pb2, session_pb2, callers_pb2, log_pb2, history_pb2, upgrade_pb2)
-    for module in (health_pb2, reflection_pb2, *own):
+    for module in (health_pb2, reflection_pb2, rpc_pb2, command_pb2, *OWN_PACKAGES.values()):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
     for package, module in ETCD_PACKAGES.items():
-        pool.AddSerializedFile(_etcd_file(package, module.DESCRIPTOR, methods).SerializeToString())
+        pool.AddSerializedFile(_etcd_file(package, module.DESCRIPTOR).SerializeToString())
     return pool
 
 
-def _etcd_file(package: str, original: FileDescriptor, methods: Collection[Method]) -> FileDescriptorProto:
+def _etcd_file(package: str, original: FileDescriptor) -> FileDescriptorProto:
     file = FileDescriptorProto.FromString(original.serialized_pb)
     file.name, file.package = _FILE_NAMES[original.name], package
     file.dependency[:] = [_FILE_NAMES[name] for name in file.dependency]
     _rename_types(file.message_type)
-    for service in sorted({method.service for method in methods if method.service.startswith(f"{package}.")}):
-        descriptor = file.service.add(name=service.rpartition(".")[2])
-        for method in methods:
-            if method.service == service:
-                # Every streaming method is declared bidirectional. A one-way stream has the same wire format.
-                is_streaming = method.stream_handler is not None
-                descriptor.method.add(
-                    name=method.name,
-                    input_type=_TYPE_NAMES[method.request_class.DESCRIPTOR.full_name],
-                    output_type=_TYPE_NAMES[method.response_class.DESCRIPTOR.full_name],
-                    client_streaming=is_streaming,
-                    server_streaming=is_streaming,
-                )
+    for service in file.service:
+        for method in service.method:
+            method.input_type, method.output_type = _TYPE_NAMES[method.input_type], _TYPE_NAMES[method.output_type]
     return file
 
 
@@ -68,7 +57,7 @@ def _rename_types(messages: Iterable[DescriptorProto]) -> None:
     for message in messages:
         for field in message.field:
             if field.type_name:
-                field.type_name = _TYPE_NAMES[field.type_name.removeprefix(".")]
+                field.type_name = _TYPE_NAMES[field.type_name]
         _rename_types(message.nested_type)
 
 
@@ -85,7 +74,7 @@ _FILE_NAMES: Final = {
     for package, module in ETCD_PACKAGES.items()
 }
 _TYPE_NAMES: Final = {
-    original: wire_name
+    f".{original}": wire_name
     for package, module in ETCD_PACKAGES.items()
     for original, wire_name in _type_names(
         package, (*module.DESCRIPTOR.message_types_by_name.values(), *module.DESCRIPTOR.enum_types_by_name.values())

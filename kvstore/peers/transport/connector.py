@@ -23,6 +23,7 @@ import grpc.aio
 from google.protobuf.message import Message
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 from kvproto.paxos_pb2_grpc import PeerStub
 
 from kvstore.net.http2.client import goaway_text
@@ -35,7 +36,6 @@ logger = logging.getLogger(__name__)
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 
-_MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"  # our copy of etcd's API declares only messages
 _DIAL_TIMEOUT_S: Final = 3.0
 """For TCP's handshake. Short, because the kernel answers even for a busy node, and waits ever longer to resend."""
 
@@ -149,7 +149,7 @@ class Connector:
 
         def start(channel: grpc.aio.Channel) -> Any:
             serialize, parse = rpc.MemberListRequest.SerializeToString, rpc.MemberListResponse.FromString
-            return channel.unary_unary(_MEMBER_LIST_METHOD, serialize, parse)(rpc.MemberListRequest())
+            return channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)(rpc.MemberListRequest())
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvproto.etcd import rpc_pb2 as kvproto_dot_etcd_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvproto/etcd/lock.proto\x12\x0ckvproto.etcd\x1a\x16kvproto/etcd/rpc.proto\"*\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\"I\n\x0cLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\"\x1c\n\rUnlockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\">\n\x0eUnlockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeaderb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvproto/etcd/lock.proto\x12\x0ckvproto.etcd\x1a\x16kvproto/etcd/rpc.proto\"*\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\"I\n\x0cLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\"\x1c\n\rUnlockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\">\n\x0eUnlockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader2\x8a\x01\n\x04Lock\x12=\n\x04Lock\x12\x19.kvproto.etcd.LockRequest\x1a\x1a.kvproto.etcd.LockResponse\x12\x43\n\x06Unlock\x12\x1b.kvproto.etcd.UnlockRequest\x1a\x1c.kvproto.etcd.UnlockResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,4 +40,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UNLOCKREQUEST']._serialized_end=212
   _globals['_UNLOCKRESPONSE']._serialized_start=214
   _globals['_UNLOCKRESPONSE']._serialized_end=276
+  _globals['_LOCK']._serialized_start=279
+  _globals['_LOCK']._serialized_end=417
 # @@protoc_insertion_point(module_scope)

@@ -1,6 +1,6 @@
 """gRPC server reflection describes the services under etcd's names."""
 
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, MethodDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
@@ -33,6 +33,16 @@ async def test_all_services_are_described():
         assert [service.name for service in response.list_services_response.service] == services
         for name in services:
             assert (await fetch_pool(server, name)).FindServiceByName(name).methods
+
+
+async def test_exactly_the_served_methods_are_declared_and_say_whether_they_stream():
+    async with serve() as server:
+        declared = {}
+        for service in {method.service for method in server.methods.values()} - set(STANDARD_GRPC_SERVICES):
+            for method in (await fetch_pool(server, service)).FindServiceByName(service).methods:
+                method.CopyToProto(declaration := MethodDescriptorProto())
+                declared[f"/{service}/{method.name}"] = declaration.server_streaming
+        assert declared == {path: method.stream_handler is not None for path, method in server.methods.items()}
 
 
 async def test_put_and_get_using_only_reflection():

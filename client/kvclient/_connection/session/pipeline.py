@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from google.protobuf.message import DecodeError
+from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
 from kvclient._connection.context import ClientContext
@@ -32,7 +33,7 @@ from kvclient.errors import ClientClosed, Code, KvError
 
 logger = logging.getLogger(__name__)
 
-STREAM_METHOD: Final = "/kvstore.session.v1.Session/Stream"
+STREAM_METHOD: Final = PATHS["Session/Stream"]
 
 
 class StreamUnsupported(KvError):

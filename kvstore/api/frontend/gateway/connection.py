@@ -17,6 +17,7 @@ from typing import Final, cast
 
 import h11
 from google.protobuf.message import Message
+from kvproto.methods import PATHS
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method
@@ -39,56 +40,56 @@ logger = logging.getLogger(__name__)
 
 PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
 
-_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
-    "etcdserverpb.KV/Range": ("/kv/range",),
-    "etcdserverpb.KV/Put": ("/kv/put",),
-    "etcdserverpb.KV/DeleteRange": ("/kv/deleterange",),
-    "etcdserverpb.KV/Txn": ("/kv/txn",),
-    "etcdserverpb.KV/Compact": ("/kv/compaction",),
-    "kvstore.history.v1.History/StampList": ("/history/stamps",),  # not in etcd; the console uses it
-    "etcdserverpb.Watch/Watch": ("/watch",),
-    "etcdserverpb.Lease/LeaseGrant": ("/lease/grant",),
-    "etcdserverpb.Lease/LeaseRevoke": ("/lease/revoke", "/kv/lease/revoke"),
-    "etcdserverpb.Lease/LeaseKeepAlive": ("/lease/keepalive",),
-    "etcdserverpb.Lease/LeaseTimeToLive": ("/lease/timetolive", "/kv/lease/timetolive"),
-    "etcdserverpb.Lease/LeaseLeases": ("/lease/leases", "/kv/lease/leases"),
-    "etcdserverpb.Cluster/MemberAdd": ("/cluster/member/add",),
-    "etcdserverpb.Cluster/MemberRemove": ("/cluster/member/remove",),
-    "etcdserverpb.Cluster/MemberUpdate": ("/cluster/member/update",),
-    "etcdserverpb.Cluster/MemberList": ("/cluster/member/list",),
-    "etcdserverpb.Cluster/MemberPromote": ("/cluster/member/promote",),
-    "etcdserverpb.Maintenance/Alarm": ("/maintenance/alarm",),
-    "etcdserverpb.Maintenance/Status": ("/maintenance/status",),
-    "etcdserverpb.Maintenance/Defragment": ("/maintenance/defragment",),
-    "etcdserverpb.Maintenance/Downgrade": ("/maintenance/downgrade",),
-    "etcdserverpb.Maintenance/Hash": ("/maintenance/hash",),
-    "etcdserverpb.Maintenance/HashKV": ("/maintenance/hashkv",),
-    "etcdserverpb.Maintenance/Snapshot": ("/maintenance/snapshot",),
-    "etcdserverpb.Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
-    "etcdserverpb.Auth/AuthEnable": ("/auth/enable",),
-    "etcdserverpb.Auth/AuthDisable": ("/auth/disable",),
-    "etcdserverpb.Auth/AuthStatus": ("/auth/status",),
-    "etcdserverpb.Auth/Authenticate": ("/auth/authenticate",),
-    "etcdserverpb.Auth/UserAdd": ("/auth/user/add",),
-    "etcdserverpb.Auth/UserGet": ("/auth/user/get",),
-    "etcdserverpb.Auth/UserList": ("/auth/user/list",),
-    "etcdserverpb.Auth/UserDelete": ("/auth/user/delete",),
-    "etcdserverpb.Auth/UserChangePassword": ("/auth/user/changepw",),
-    "etcdserverpb.Auth/UserGrantRole": ("/auth/user/grant",),
-    "etcdserverpb.Auth/UserRevokeRole": ("/auth/user/revoke",),
-    "etcdserverpb.Auth/RoleAdd": ("/auth/role/add",),
-    "etcdserverpb.Auth/RoleGet": ("/auth/role/get",),
-    "etcdserverpb.Auth/RoleList": ("/auth/role/list",),
-    "etcdserverpb.Auth/RoleDelete": ("/auth/role/delete",),
-    "etcdserverpb.Auth/RoleGrantPermission": ("/auth/role/grant",),
-    "etcdserverpb.Auth/RoleRevokePermission": ("/auth/role/revoke",),
-    "v3lockpb.Lock/Lock": ("/lock/lock",),
-    "v3lockpb.Lock/Unlock": ("/lock/unlock",),
-    "v3electionpb.Election/Campaign": ("/election/campaign",),
-    "v3electionpb.Election/Proclaim": ("/election/proclaim",),
-    "v3electionpb.Election/Leader": ("/election/leader",),
-    "v3electionpb.Election/Observe": ("/election/observe",),
-    "v3electionpb.Election/Resign": ("/election/resign",),
+_URLS: Final[Mapping[str, tuple[str, ...]]] = {
+    "KV/Range": ("/kv/range",),
+    "KV/Put": ("/kv/put",),
+    "KV/DeleteRange": ("/kv/deleterange",),
+    "KV/Txn": ("/kv/txn",),
+    "KV/Compact": ("/kv/compaction",),
+    "History/StampList": ("/history/stamps",),  # not in etcd; the console uses it
+    "Watch/Watch": ("/watch",),
+    "Lease/LeaseGrant": ("/lease/grant",),
+    "Lease/LeaseRevoke": ("/lease/revoke", "/kv/lease/revoke"),
+    "Lease/LeaseKeepAlive": ("/lease/keepalive",),
+    "Lease/LeaseTimeToLive": ("/lease/timetolive", "/kv/lease/timetolive"),
+    "Lease/LeaseLeases": ("/lease/leases", "/kv/lease/leases"),
+    "Cluster/MemberAdd": ("/cluster/member/add",),
+    "Cluster/MemberRemove": ("/cluster/member/remove",),
+    "Cluster/MemberUpdate": ("/cluster/member/update",),
+    "Cluster/MemberList": ("/cluster/member/list",),
+    "Cluster/MemberPromote": ("/cluster/member/promote",),
+    "Maintenance/Alarm": ("/maintenance/alarm",),
+    "Maintenance/Status": ("/maintenance/status",),
+    "Maintenance/Defragment": ("/maintenance/defragment",),
+    "Maintenance/Downgrade": ("/maintenance/downgrade",),
+    "Maintenance/Hash": ("/maintenance/hash",),
+    "Maintenance/HashKV": ("/maintenance/hashkv",),
+    "Maintenance/Snapshot": ("/maintenance/snapshot",),
+    "Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
+    "Auth/AuthEnable": ("/auth/enable",),
+    "Auth/AuthDisable": ("/auth/disable",),
+    "Auth/AuthStatus": ("/auth/status",),
+    "Auth/Authenticate": ("/auth/authenticate",),
+    "Auth/UserAdd": ("/auth/user/add",),
+    "Auth/UserGet": ("/auth/user/get",),
+    "Auth/UserList": ("/auth/user/list",),
+    "Auth/UserDelete": ("/auth/user/delete",),
+    "Auth/UserChangePassword": ("/auth/user/changepw",),
+    "Auth/UserGrantRole": ("/auth/user/grant",),
+    "Auth/UserRevokeRole": ("/auth/user/revoke",),
+    "Auth/RoleAdd": ("/auth/role/add",),
+    "Auth/RoleGet": ("/auth/role/get",),
+    "Auth/RoleList": ("/auth/role/list",),
+    "Auth/RoleDelete": ("/auth/role/delete",),
+    "Auth/RoleGrantPermission": ("/auth/role/grant",),
+    "Auth/RoleRevokePermission": ("/auth/role/revoke",),
+    "Lock/Lock": ("/lock/lock",),
+    "Lock/Unlock": ("/lock/unlock",),
+    "Election/Campaign": ("/election/campaign",),
+    "Election/Proclaim": ("/election/proclaim",),
+    "Election/Leader": ("/election/leader",),
+    "Election/Observe": ("/election/observe",),
+    "Election/Resign": ("/election/resign",),
 }
 
 
@@ -114,7 +115,7 @@ _UNTRUSTED_HOST: Final = ApiError(
 )
 _AMBIGUOUS_FRAMING: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
-ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
+ROUTES: Final = {prefix + url: PATHS[name] for name, urls in _URLS.items() for url in urls for prefix in PREFIXES}
 """The gRPC path for each of the gateway's URL paths."""
 
 

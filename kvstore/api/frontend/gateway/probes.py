@@ -13,6 +13,7 @@ from urllib.parse import parse_qs
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
+from kvproto.methods import PATHS
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from kvstore.api import ApiError, Context, Method
@@ -142,7 +143,7 @@ class Probes:
             raise _CheckFailed("not supported for learner")
 
     async def _call(self, name: str, request: Message) -> Any:
-        method = self._find_method(f"/etcdserverpb.{name}")
+        method = self._find_method(PATHS[name])
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is not unary"
         # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.

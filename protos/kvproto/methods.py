@@ -1,0 +1,32 @@
+"""The gRPC methods of the client port, as the .proto files declare them. Written by hand, like `status`."""
+
+from typing import Final
+
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from kvproto import callers_pb2, history_pb2, log_pb2, session_pb2, upgrade_pb2
+from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
+
+ETCD_PACKAGES: Final = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
+"""Our module for each of etcd's packages, in dependency order. rpc.proto says why they declare another package."""
+
+OWN_PACKAGES: Final = {
+    module.DESCRIPTOR.package: module for module in (callers_pb2, history_pb2, log_pb2, session_pb2, upgrade_pb2)
+}
+
+_METHODS: Final = {
+    f"{service.name}/{method.name}": (package, method)
+    for package, module in (ETCD_PACKAGES | OWN_PACKAGES).items()
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+
+PATHS: Final = {name: f"/{package}.{name}" for name, (package, _) in _METHODS.items()}
+"""The path of each method: `PATHS["KV/Put"]` is `/etcdserverpb.KV/Put`."""
+
+
+def message_classes(name: str) -> tuple[type[Message], type[Message]]:
+    """Return the request class and the response class of a method such as `KV/Put`."""
+    _, method = _METHODS[name]
+    return GetMessageClass(method.input_type), GetMessageClass(method.output_type)

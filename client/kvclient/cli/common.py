@@ -202,7 +202,8 @@ def exit_by_signal(interrupt: KeyboardInterrupt) -> NoReturn:
     """End the process with the signal that interrupted it. After any exit code, a shell would go on with its script."""
     number = signal_of(interrupt)
     if sys.platform != "win32":
-        signal.signal(number, signal.SIG_DFL)
+        if number != signal.SIGKILL:
+            signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
     sys.exit(SIGNAL_EXIT_BASE + number)  # the first process of a container does not die of signals
 

@@ -1,6 +1,6 @@
 """The `kv-client group` commands."""
 
-import sys
+from functools import partial
 
 import click
 
@@ -12,7 +12,7 @@ from kvclient.cli.common import (
     until_interrupted,
 )
 from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION
-from kvclient.cli.processes import interrupt_on_termination, run_while_held
+from kvclient.cli.processes import exit_like_command, interrupt_on_termination, run_while_held
 from kvclient.cli.suggestions import SuggestingGroup
 
 
@@ -49,6 +49,8 @@ def join(
     Exits with COMMAND's exit code. A member whose lease or key is lost rejoins, and COMMAND keeps running. If another
     has taken its id, the exit code is 3. COMMAND is then stopped, in the same way as by kv-client lock.
 
+    On SIGTERM, the member leaves the group first. COMMAND then gets the signal, and takes as long as it needs.
+
     \b
     Example:
       kv-client group join web 10.0.0.7:8080 -- ./server
@@ -56,13 +58,15 @@ def join(
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
     members, code = settings.connect().group(name, ttl), 0
-    with until_interrupted(), interrupt_on_termination(), members.join(data, member_id=member_id) as member:
-        if command:
-            code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member)
-        else:
-            click.echo(member.member_id)
-            member.wait_until_lost()
-    sys.exit(code)
+    with until_interrupted(), interrupt_on_termination():
+        with members.join(data, member_id=member_id) as member:
+            if command:
+                leave = partial(member.__exit__, KeyboardInterrupt)  # unlike `release`, waits only briefly in an outage
+                code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_sigterm=leave)
+            else:
+                click.echo(member.member_id)
+                member.wait_until_lost()
+        exit_like_command(code)
 
 
 @group.command(name="list")

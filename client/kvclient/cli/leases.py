@@ -1,6 +1,5 @@
 """The `kv-client lease`, `lock` and `elect` commands."""
 
-import sys
 import time
 from typing import Final
 
@@ -19,7 +18,7 @@ from kvclient.cli.common import (
     parse_ttl,
     until_interrupted,
 )
-from kvclient.cli.processes import interrupt_on_termination, run_while_held
+from kvclient.cli.processes import exit_like_command, interrupt_on_termination, run_while_held
 from kvclient.cli.suggestions import SuggestingGroup
 from kvclient.model.arguments import to_wait_s
 
@@ -159,13 +158,12 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     COMMAND receives the key in KV_LOCK_KEY and a number that increases with each holder in KV_FENCING_TOKEN. Pass the
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
-    Exits with COMMAND's exit code, or with 1 if the lock is not acquired within --wait. If the lock is lost, COMMAND
-    is stopped and the exit code is 3. After SIGTERM or SIGHUP, COMMAND is stopped and the lock released.
+    COMMAND has the signals, descriptors and exit status that it would have alone. The lock is held until the last of
+    its processes has ended. The exit code is 1 if the lock is not acquired within --wait.
 
-    To stop COMMAND, all of its processes get SIGTERM, and SIGKILL within 5 seconds and before the lease can expire.
-    Those that it leaves running when it exits get 5 seconds to finish first. The lock is released once all have ended.
-    If kv-client is killed, COMMAND is stopped too, and the lock stays taken until its lease expires. Outside Linux,
-    only COMMAND's first process is stopped, and only while kv-client runs.
+    If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, then SIGKILL before the lease can
+    expire, and the exit code is 3. They are also stopped if kv-client is killed. Outside Linux, only COMMAND's first
+    process is waited for and stopped, and only while kv-client runs.
 
     \b
     Examples:
@@ -232,4 +230,4 @@ def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> None:
         else:
             click.echo(named_lock.key)
             named_lock.wait_until_lost()
-    sys.exit(code)
+    exit_like_command(code)

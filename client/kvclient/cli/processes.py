@@ -1,21 +1,20 @@
 """Runs the user's commands. One that runs under a lock, a leadership or a membership ends before that does."""
 
-import math
 import os
 import select
 import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Final
+from typing import Final, NoReturn
 
 import click
 
 from kvclient.api.lease import clock
 from kvclient.blocking.api import LeaseHolder
+from kvclient.cli import relay, supervisor
 from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, raise_interrupted, signal_of
 
 _GRACE_S: Final = 5.0  # the longest time between SIGTERM and SIGKILL
@@ -23,8 +22,16 @@ _NOTICE_SHARE: Final = 0.1  # the same, as a share of the TTL, if the lease is l
 _MARGIN_SHARE: Final = 0.05  # the share of the TTL that is left at SIGKILL
 _POLL_S: Final = 0.05
 
-_TERMINATIONS: Final = [number for number in signal.Signals if number.name in ("SIGTERM", "SIGHUP")]
-_KEYSTROKES: Final = [number for number in signal.Signals if number.name in ("SIGINT", "SIGQUIT")]
+
+def _signals(*names: str) -> set[int]:
+    return {number for number in signal.Signals if number.name in names}  # Windows lacks most
+
+
+_TERMINATIONS: Final = _signals("SIGTERM", "SIGHUP")
+_KEYSTROKES: Final = _signals("SIGINT", "SIGQUIT")
+_SUSPENSIONS: Final = _signals("SIGTSTP", "SIGTTIN", "SIGTTOU")
+# These cannot be caught, or are about this process itself.
+_NOT_FORWARDED: Final = _signals("SIGKILL", "SIGSTOP", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
 
 
 def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, stdin: bytes) -> int:
@@ -46,13 +53,11 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
         finally:
             _stop(child)
         raise
-    return _as_in_a_shell(child.returncode)
+    return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
 
 
 def _stop(child: subprocess.Popen[bytes] | None) -> None:
     if sys.platform == "linux":
-        from kvclient.cli import supervisor  # noqa: PLC0415  # other commands need not wait for ctypes
-
         supervisor.stop_descendants(_GRACE_S)
     elif child is not None:
         child.terminate()
@@ -73,49 +78,40 @@ def _reporting_failure_to_start(command: Sequence[bytes]) -> Iterator[None]:
         raise click.UsageError(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
 
 
-def _as_in_a_shell(exit_code: int) -> int:
-    return exit_code if exit_code >= 0 else SIGNAL_EXIT_BASE - exit_code
-
-
 @contextmanager
-def _handling(signal_numbers: Iterable[int], handler: Callable[..., object]) -> Iterator[None]:
+def _handling(signal_numbers: Iterable[int], handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
     with ExitStack() as stack:
         for number in signal_numbers:
-            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-                stack.callback(signal.signal, number, signal.signal(number, handler))
+            stack.callback(signal.signal, number, signal.signal(number, handler) or signal.SIG_DFL)
         yield
+
+
+def _unless_ignored(signal_numbers: Iterable[int]) -> list[int]:
+    return [number for number in signal_numbers if signal.getsignal(number) != signal.SIG_IGN]  # as under nohup
 
 
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
     """Raise `Interrupted` on SIGTERM and SIGHUP within the block, so that commands are stopped and locks released."""
-    with _handling(_TERMINATIONS, raise_interrupted):
+    with _handling(_unless_ignored(_TERMINATIONS), raise_interrupted):
         yield
 
 
 class _Schedule:
-    """Decides when a command must end."""
+    """Decides when a command gets SIGTERM. SIGKILL follows `notice_s` later, before the lease can expire."""
 
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
-        self._lost_at = math.inf
-        self._held_until = 0.0
-        self.interrupt: Interrupted | None = None
+        self._stop_at = 0.0
+        self.notice_s = min(_GRACE_S, _NOTICE_SHARE * self._holder._ttl_s)
 
-    def on_signal(self, number: int, _frame: object) -> None:
-        if not _is_keystroke(number):
-            self.interrupt = Interrupted(number)
-
-    def deadlines(self) -> tuple[float, float]:
-        """Return the times on `clock` for SIGTERM and, at the latest, for SIGKILL. Renewals postpone them."""
-        ttl_s = self._holder._ttl_s
-        notice_s = min(_GRACE_S, _NOTICE_SHARE * ttl_s)
+    def stop_at(self) -> float:
+        """Return the time on `clock` for SIGTERM. Renewals postpone it, and a loss brings it forward."""
         if held_until := self._holder._held_until():
-            self._held_until = held_until
+            self._stop_at = held_until - _MARGIN_SHARE * self._holder._ttl_s - self.notice_s
         else:
-            self._lost_at = min(self._lost_at, clock())
-        kill_at = min(self._held_until - _MARGIN_SHARE * ttl_s, self._lost_at + notice_s)
-        return 0.0 if self.interrupt or not held_until else kill_at - notice_s, kill_at
+            self._stop_at = min(self._stop_at, clock())
+        return self._stop_at
 
 
 def _is_keystroke(signal_number: int) -> bool:
@@ -134,78 +130,187 @@ def _is_in_foreground() -> bool:
         return False
 
 
-def run_while_held(command: Sequence[bytes], environment: Mapping[str, bytes], holder: LeaseHolder) -> int:
-    """Run a command until all of its processes have ended. Stop them on a signal, or if `holder` may be lost.
+def run_while_held(
+    command: Sequence[bytes],
+    environment: Mapping[str, bytes],
+    holder: LeaseHolder,
+    *,
+    on_sigterm: Callable[[], None] = lambda: None,
+) -> int:
+    """Run a command as it would run alone, and release `holder` after its last process. Stop it if that may be lost.
+
+    Args:
+        on_sigterm: Called before SIGTERM is passed on.
 
     Returns:
-        Its exit code, as a shell would report it.
+        The exit code of its first process, or minus N for signal N. See `exit_like_command`.
 
     Raises:
         click.UsageError: If the command cannot be started.
-        KeyboardInterrupt: If a signal told this process to end, or Ctrl-C ended the command.
         LeaseLost: If the command was stopped because `holder` was lost.
     """
-    schedule = _Schedule(holder)
-    run = _run_supervised if sys.platform == "linux" else _run_directly
-    with _reporting_failure_to_start(command), _handling(_TERMINATIONS + _KEYSTROKES, schedule.on_signal):
-        code, is_cut_short = run(command, _variables(environment), schedule)
-    if schedule.interrupt:
-        raise schedule.interrupt
-    if code == -signal.SIGINT:
-        raise KeyboardInterrupt
-    if is_cut_short:
+    if sys.platform == "linux":
+        run, forwarded = _run_supervised, signal.valid_signals() - _NOT_FORWARDED
+    else:
+        run, forwarded = _run_directly, _TERMINATIONS | _KEYSTROKES | _signals("SIGUSR1", "SIGUSR2")
+    with _catching(_unless_ignored(forwarded)) as signals:
+        with _reporting_failure_to_start(command):
+            code = run(command, _variables(environment), _Schedule(holder), signals, on_sigterm)
+        if code is not None:
+            holder.release()  # here, where a signal that was meant for the command cannot interrupt it
+    if code is None:
         if (loss := holder._inner.loss_error()) is not None:
             raise loss
         fail(ExitCode.FAILED, "the command was stopped because its lease was not renewed in time; a longer --ttl helps")
-    return _as_in_a_shell(code)
+    return code
 
 
-def _run_supervised(command: Sequence[bytes], variables: Mapping[str, str], schedule: _Schedule) -> tuple[int, bool]:
-    """Return the exit code, and whether the command was cut short. See `kvclient.cli.supervisor`."""
-    from kvclient.cli import supervisor  # noqa: PLC0415  # other commands need not wait for ctypes
+def exit_like_command(code: int) -> NoReturn:
+    """Exit with the code from `run_while_held` or, within `until_interrupted`, die of the same signal."""
+    if code < 0 and sys.platform != "win32":
+        import resource  # noqa: PLC0415  # Windows lacks it
 
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # this process's core file would replace the command's
+        raise Interrupted(-code)
+    sys.exit(code)
+
+
+@contextmanager
+def _masking(signal_numbers: Iterable[int]) -> Iterator[Iterable[int]]:
+    """Block exactly these signals within the block, and yield those that were blocked before."""
+    previous = signal.pthread_sigmask(signal.SIG_SETMASK, signal_numbers)
+    try:
+        yield previous
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
+@contextmanager
+def _catching(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
+    """Yield a socket that receives a byte for each signal, which has no other effect."""
     with ExitStack() as stack:
-        channel, other_end = map(stack.enter_context, socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        channel.send(supervisor.DEADLINES.pack(*(sent := schedule.deadlines())))
+        receiver, sender = map(stack.enter_context, socket.socketpair())
+        sender.setblocking(False)  # it takes no keywords
+        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(sender.fileno(), warn_on_full_buffer=False))
+        with _handling(signal_numbers, lambda *_: None):
+            yield receiver
+
+
+def _run_supervised(
+    command: Sequence[bytes],
+    variables: Mapping[str, str],
+    schedule: _Schedule,
+    signals: socket.socket,
+    on_sigterm: Callable[[], None],
+) -> int | None:
+    """Return the exit code, or None if the command was cut short. See `kvclient.cli.supervisor`."""
+    # The supervisor starts first, to inherit which signals are ignored. The command may yet handle those.
+    with (
+        _supervisor(command, variables, schedule.notice_s) as (channel, forward),
+        _handling(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
+        _masking(()),
+    ):
+        inputs = select.poll()
+        inputs.register(channel, select.POLLIN)
+        inputs.register(signals, select.POLLIN)
+        sent, is_suspending = None, False
+        while True:
+            if (stop_at := schedule.stop_at()) != sent:
+                sent = stop_at
+                with suppress(ConnectionError):  # the supervisor has just ended
+                    channel.send(supervisor.DEADLINE.pack(stop_at))
+            ready = dict(inputs.poll(1000 * _POLL_S))
+            if signals.fileno() in ready:
+                (number,) = signals.recv(1)
+                if number == signal.SIGTERM:
+                    on_sigterm()
+                elif number in {*_SUSPENSIONS, signal.SIGCONT}:
+                    is_suspending = number != signal.SIGCONT
+                forward(number)
+            elif ready:
+                match _receive_report(channel):
+                    case supervisor.EXITED, code, _:
+                        return code
+                    case supervisor.CUT_SHORT, _, _:
+                        return None
+                    case supervisor.NOT_STARTED, error_number, _:
+                        raise OSError(error_number, os.strerror(error_number))
+                    case supervisor.SUSPENDED, by, pid if supervisor.is_suspended(pid):
+                        # A shell waits for this process. But whoever suspends only the command resumes only that.
+                        if is_suspending or (by == signal.SIGTSTP and _is_in_foreground()):
+                            with _handling({by} & _SUSPENSIONS, signal.SIG_DFL):
+                                signal.raise_signal(by)
+
+
+@contextmanager
+def _supervisor(
+    command: Sequence[bytes], variables: Mapping[str, str], notice_s: float
+) -> Iterator[tuple[socket.socket, Callable[[int], None]]]:
+    """Yield a socket to a new supervisor, and a function that passes on a signal. The command ends with the block."""
+
+    def forward(number: int) -> None:
+        assert relayer.stdin is not None, "it is a pipe"
+        with suppress(ConnectionError):  # the supervisor has just ended
+            if relayer.poll() is None and not supervisor.is_suspended(relayer.pid):
+                relayer.stdin.write(bytes([number]))
+            else:
+                channel.send(bytes([number, False]))
+
+    python = [sys.executable, "-I", "-S"]
+    with ExitStack() as stack:
         supervisor.adopt_orphans(is_enabled=True)  # in case the supervisor is killed
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
-        arguments = [sys.executable, "-I", "-S", supervisor.__file__, str(other_end.fileno()), str(_GRACE_S)]
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # for the supervisor to inherit
-        try:
-            process = subprocess.Popen([*arguments, *command], env=variables, pass_fds=[other_end.fileno()])  # noqa: S603
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        other_end.close()
-        answer = select.poll()
-        answer.register(channel, select.POLLIN)
-        while not answer.poll(1000 * _POLL_S):
-            if (deadlines := schedule.deadlines()) != sent:
-                with suppress(ConnectionError):  # the supervisor has just ended
-                    channel.send(supervisor.DEADLINES.pack(*(sent := deadlines)))
-        process.wait()
-        try:
-            report = channel.recv(supervisor.REPORT.size)
-        except ConnectionResetError:  # it left deadlines unread, which is reported once, ahead of what it has sent
-            report = channel.recv(supervisor.REPORT.size)
-        if not report:
-            supervisor.kill_descendants()
-            fail(ExitCode.FAILED, f"the command was killed because its supervisor ended with {process.returncode}")
-    error_number, code, is_cut_short = supervisor.REPORT.unpack(report)
-    if error_number:
-        raise OSError(error_number, os.strerror(error_number))
-    return code, is_cut_short
+        channel, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        stack.enter_context(channel)
+        with other_end, _masking(signal.valid_signals()) as blocked:  # for both processes to inherit
+            other_end.set_inheritable(True)
+            arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), " ".join(map(str, blocked))]
+            stack.enter_context(subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False))  # noqa: S603
+            stack.callback(channel.shutdown, socket.SHUT_RDWR)
+            relayer = subprocess.Popen(  # noqa: S603
+                [*python, relay.__file__],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=channel.fileno(),
+                stderr=subprocess.DEVNULL,
+            )
+            stack.enter_context(relayer)
+            stack.callback(relayer.kill)
+        yield channel, forward
 
 
-def _run_directly(command: Sequence[bytes], variables: Mapping[str, str], schedule: _Schedule) -> tuple[int, bool]:
+def _receive_report(channel: socket.socket) -> tuple[int, int, int]:
+    try:
+        report = channel.recv(supervisor.REPORT.size)
+    except ConnectionResetError:  # it left messages unread, which is reported once, ahead of what it has sent
+        report = channel.recv(supervisor.REPORT.size)
+    if not report:
+        supervisor.kill_descendants()
+        fail(ExitCode.FAILED, "the command was killed because its supervisor process ended unexpectedly")
+    return supervisor.REPORT.unpack(report)
+
+
+def _run_directly(
+    command: Sequence[bytes],
+    variables: Mapping[str, str],
+    schedule: _Schedule,
+    signals: socket.socket,
+    on_sigterm: Callable[[], None],
+) -> int | None:
     """Do the same for the command's first process alone, on a system that cannot keep track of its descendants."""
-    terminated_at = math.inf
-    with subprocess.Popen(command, env=variables) as child:  # noqa: S603  # the user's own command
+    with subprocess.Popen(command, env=variables, close_fds=False) as child:  # noqa: S603  # the user's own command
+        signals.settimeout(_POLL_S)
         while child.poll() is None:
-            terminate_at, kill_at = schedule.deadlines()
-            if terminate_at <= (now := clock()) < terminated_at:
-                terminated_at = now
+            if (stop_at := schedule.stop_at()) <= clock():
                 child.terminate()
-            elif now >= min(kill_at, terminated_at + _GRACE_S):
+                with suppress(subprocess.TimeoutExpired):
+                    child.wait(stop_at + schedule.notice_s - clock())
                 child.kill()
-            time.sleep(_POLL_S)
-    return child.returncode, terminated_at < math.inf
+                return None
+            with suppress(TimeoutError):
+                (number,) = signals.recv(1)
+                if number == signal.SIGTERM:
+                    on_sigterm()
+                if not _is_keystroke(number):
+                    child.send_signal(number)
+    return child.returncode

@@ -2,14 +2,15 @@
 
 import fcntl
 import os
-import re
 import select
 import shlex
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 
 import psutil
@@ -18,7 +19,8 @@ from kvclient import Client
 from kvclient.cli import processes
 from kvclient.cli.common import ExitCode
 
-from tests.client.cli import job
+from kvstore.net.ports import free_base_port
+from tests.client.cli import job, probe
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
@@ -54,9 +56,9 @@ def environment(cluster, tmp_path):
 def start_job(environment, tmp_path):
     """Return a function that runs `job` from a shell under `kv-client`, in a new session, and waits for its start."""
 
-    def start_job(holder: str, ttl_s: int, *, wrapper: tuple[str, ...] = ()) -> subprocess.Popen[str]:
+    def start_job(holder: str, ttl_s: int) -> subprocess.Popen[str]:
         script = f"{shlex.join([sys.executable, '-S', job.__file__, str(tmp_path / 'resource')])}; exit $?"
-        command = [*wrapper, *COMMAND, *HOLDERS[holder], "--ttl", str(ttl_s), "--", "sh", "-c", script]
+        command = [*COMMAND, *HOLDERS[holder], "--ttl", str(ttl_s), "--", "sh", "-c", script]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         process = stack.enter_context(
             subprocess.Popen(command, env=environment, text=True, start_new_session=True, **pipes)
@@ -83,35 +85,18 @@ def wait_for_release(client: Client) -> None:
     block_until(lambda: not client.get("x/", prefix=True).count)
 
 
-def kill_supervisor(process: subprocess.Popen[str]) -> None:
-    (supervisor,) = psutil.Process(process.pid).children()
-    supervisor.kill()
-
-
-ENDINGS = {
-    "exit": (lambda process: process.stdin.close(), 7),
-    "SIGTERM": (lambda process: process.terminate(), -signal.SIGTERM),
-    "SIGHUP": (lambda process: process.send_signal(signal.SIGHUP), -signal.SIGHUP),
-    "SIGINT": (lambda process: process.send_signal(signal.SIGINT), -signal.SIGINT),
-    "supervisor killed": (kill_supervisor, ExitCode.FAILED),
-}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("holder", "ending"), [*(("lock", ending) for ending in ENDINGS), ("elect", "SIGTERM"), ("group", "SIGHUP")]
-)
-def test_all_processes_end_before_the_release(start_job, client, tmp_path, holder, ending):
-    process = start_job(holder, LONG_TTL_S)
-    end, code = ENDINGS[ending]
-    end(process)
+def test_all_processes_end_before_the_release_if_the_supervisor_is_killed(start_job, client, tmp_path):
+    process = start_job("lock", LONG_TTL_S)
+    (supervisor,) = (child for child in psutil.Process(process.pid).children() if child.children())
+    supervisor.kill()
     wait_for_release(client)
     assert not is_job_running(tmp_path)
-    assert process.wait(WAIT_S) == code
+    assert process.wait(WAIT_S) == ExitCode.FAILED
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", ["SIGTERM", "SIGHUP", "SIGINT"])
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT], ids=lambda number: number.name)
 def test_signal_to_a_watch_ends_its_command(environment, client, tmp_path, ending):
     client.put("x", "")
     # One of the two ignores SIGTERM, and outlives its parent.
@@ -119,9 +104,8 @@ def test_signal_to_a_watch_ends_its_command(environment, client, tmp_path, endin
     command = [*COMMAND, "watch", "x", "--rev=1", "--", "sh", "-c", script]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, start_new_session=True) as process:
         assert process.stdout.readline() == b"started\n"
-        end, code = ENDINGS[ending]
-        end(process)
-        assert process.wait(WAIT_S) == code
+        process.send_signal(ending)
+        assert process.wait(WAIT_S) == -ending
     assert not is_job_running(tmp_path)
 
 
@@ -168,26 +152,173 @@ def test_all_processes_end_when_the_key_is_taken_away(start_job, client, tmp_pat
 
 
 @pytest.mark.slow
-def test_renewals_keep_the_command_running_and_nohup_is_respected(start_job, client):
-    process = start_job("lock", SHORT_TTL_S, wrapper=("nohup",))
-    os.killpg(process.pid, signal.SIGHUP)
+def test_orphans_that_resist_sigterm_keep_the_lock_until_it_is_lost(start_job, client, tmp_path):
+    process = start_job("lock", SHORT_TTL_S)
+    process.terminate()
     client.put("timer", "", ttl=SHORT_TTL_S)
     block_until(lambda: client.get("timer") is None)
-    process.stdin.close()
-    assert process.wait(WAIT_S) == 7
+    assert is_job_running(tmp_path)
+    assert client.lock("x").locked()
+    client.delete("x/", prefix=True)
+    assert process.wait(WAIT_S) == ExitCode.FAILED
+    assert not is_job_running(tmp_path)
+
+
+# While the lease is healthy, a command behaves as it does alone.
+
+
+def under(holder: str) -> list[str]:
+    return [*COMMAND, *HOLDERS[holder], "--ttl", str(LONG_TTL_S), "--"]
+
+
+@pytest.fixture
+def start(environment, tmp_path):
+    """Return a function that starts a command as a shell starts a job, with unbuffered pipes."""
+
+    def start(*command: str) -> subprocess.Popen[bytes]:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        process = subprocess.Popen(command, env=environment, cwd=tmp_path, bufsize=0, process_group=0, **pipes)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    with ExitStack() as stack:
+        yield start
+
+
+def read_line(process: subprocess.Popen[bytes]) -> str:
+    assert select.select([process.stdout], [], [], WAIT_S)[0], "the command printed nothing"
+    return process.stdout.readline().decode().strip()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"], ["ls", "/proc/self/fd"]])
-def test_command_starts_with_the_usual_signals_and_descriptors(cluster, monkeypatch, capfd, command):
-    subprocess.run(command, check=True)
-    expected = capfd.readouterr().out
-    CliRunner(monkeypatch, KV_ENDPOINTS=cluster.endpoints[0]).ok("lock", "x", "--", *command)
+@pytest.mark.parametrize(
+    "script",
+    [
+        '"$@" cat <(echo hi) /dev/fd/7 7<<< there',
+        '"$@" sh -c "echo hi >&3; ls /proc/self/fd" 3> file 200< file <&-; cat file',
+        # `cut` drops the signals that libc keeps for itself.
+        'env --ignore-signal=HUP,INT,CHLD --block-signal=USR1 "$@" grep "^Sig[BI]" /proc/self/status | cut -c18-',
+        'env -i KV_ENDPOINTS=$KV_ENDPOINTS KV_TIMEOUT=$KV_TIMEOUT "$@" env | grep -v ^KV_',
+        r"""echo 'printf "<%s>" "$@"' > plain; chmod +x plain; "$@" ./plain "" $'\xff' --timeout""",
+        '"$@" yes | head -1; echo ${PIPESTATUS[0]}',
+    ],
+)
+def test_command_starts_as_it_does_alone(start, script):
+    alone, wrapped = (start("bash", "-c", script, "bash", *wrapper) for wrapper in (["env"], under("lock")))
+    assert wrapped.communicate(timeout=WAIT_S) == alone.communicate(timeout=WAIT_S)
 
-    def without_signals_of_libc(text: str) -> str:
-        return re.sub(r"\w{16}", lambda mask: str(int(mask[0], 16) % 2**31), text)
 
-    assert without_signals_of_libc(capfd.readouterr().out) == without_signals_of_libc(expected)
+def signal_history(start, wrapper: list[str], seed: int) -> list[object]:
+    """Send random signals to `probe` or its whole job, end it in a random way, and return all that could be seen."""
+    rng = Random(seed)
+    ignored = ",".join(map(str, rng.sample(probe.SIGNALS, 3)))
+    process = start("env", f"--ignore-signal={ignored}", *wrapper, sys.executable, "-S", probe.__file__)
+    seen: list[object] = [read_line(process)]
+
+    def tell(line: str) -> None:
+        process.stdin.write(f"{line}\n".encode())
+        seen.append(read_line(process))
+
+    for number in rng.sample(probe.SIGNALS, len(probe.SIGNALS)):
+        rng.choice([os.kill, os.killpg])(process.pid, number)
+        seen.append(read_line(process))
+        os.kill(process.pid, probe.MARKER)  # a repetition of the signal would arrive before this one
+        seen.append(read_line(process))
+    tell("child")
+
+    send, number = rng.choice([os.kill, os.killpg]), rng.choice([signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU])
+    tell(f"default {number}")
+    send(process.pid, number)
+    block_until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_STOPPED)
+    seen.append(os.waitid(os.P_PID, process.pid, os.WSTOPPED).si_status)
+    send(process.pid, signal.SIGCONT)
+
+    match seed % 3:
+        case 0:
+            tell(f"exit {rng.randrange(256)}")
+        case 1:
+            tell(f"raise {rng.choice([signal.SIGKILL, signal.SIGSEGV])}")
+        case 2:
+            number = rng.choice([signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1])
+            tell(f"default {number}")
+            send(process.pid, number)
+    return [*seen, process.wait(WAIT_S), process.stdout.read()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(9))
+def test_signals_and_exit_status_are_as_without_the_wrapper(start, client, seed):
+    wrapper = under(list(HOLDERS)[seed // 3 % 3])
+    assert signal_history(start, wrapper, seed) == signal_history(start, [], seed)
+    assert not client.get("x/", prefix=True).count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGTERM), (os.kill, signal.SIGHUP)]
+)
+@pytest.mark.parametrize(
+    "script", ['"$@"; :', '("$@"; :); :', 'setsid "$@"; :', 'exec 3<&0; "$@" <&3 & wait', 'setsid -f "$@"; sleep 600']
+)
+def test_orphan_gets_the_signal_once_and_keeps_the_lock_until_it_ends(start, client, script, send, number):
+    process = start(*under("lock"), "sh", "-c", script, "sh", sys.executable, "-S", probe.__file__)
+    read_line(process)
+    family = {each.pid for each in psutil.Process(process.pid).children(recursive=True)}
+    send(process.pid, number)
+    assert read_line(process) == str(number)
+    block_until(lambda: all(each.info["name"] != "sh" for each in psutil.process_iter(["name"]) if each.pid in family))
+    process.send_signal(probe.MARKER)
+    assert read_line(process) == str(probe.MARKER)
+    assert client.lock("x").locked()
+    signals_of_child = [int(number)] if send is os.killpg and "setsid" not in script else []
+    assert process.communicate(b"child\nexit 0\n", WAIT_S)[0].decode() == f"{signals_of_child}\nok\n"
+    assert process.returncode == -number
+    assert not client.lock("x").locked()
+
+
+@pytest.mark.slow
+def test_gunicorn_leaves_its_group_and_finishes_a_long_request(start, client, tmp_path):
+    (tmp_path / "web.py").write_text(
+        "import subprocess\n"
+        "def app(environ, respond):\n"
+        "    respond('200 OK', [])\n"
+        "    return [subprocess.check_output('touch working; cat answer', shell=True)]\n"
+    )
+    os.mkfifo(tmp_path / "answer")
+    port = free_base_port(nodes=1)
+    options = [f"--bind=127.0.0.1:{port}", "--timeout=600", "--graceful-timeout=600"]
+    process = start(*under("group"), sys.executable, "-m", "gunicorn", *options, "web:app")
+    while "Listening" not in read_line(process):
+        assert process.poll() is None
+    with (
+        closing(HTTPConnection(f"127.0.0.1:{port}", timeout=WAIT_S)) as connection,
+        (tmp_path / "answer").open("r+b", 0) as answer,
+    ):
+        connection.request("GET", "/")
+        block_until((tmp_path / "working").exists)
+        assert client.group("x").members() == {"a": b"me"}
+        process.terminate()
+        wait_for_release(client)
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(6)  # longer than a command gets after a loss
+        answer.write(b"done")
+        answer.close()
+        assert connection.getresponse().read() == b"done"
+    assert process.wait(WAIT_S) == 0
+
+
+@pytest.mark.slow
+def test_member_gets_sigterm_during_an_outage(start, cluster, environment):
+    environment["KV_TIMEOUT"] = str(LONG_TTL_S)
+    process = start(*under("group"), sys.executable, "-S", probe.__file__)
+    read_line(process)
+    cluster.kill(1)
+    process.terminate()
+    assert read_line(process) == str(signal.SIGTERM)
+    cluster.restart(1)
+    process.communicate(b"exit 7\n", WAIT_S)
+    assert process.returncode == 7
 
 
 def test_command_that_cannot_start_is_a_usage_error(cluster, client, monkeypatch, tmp_path):
@@ -203,6 +334,8 @@ def test_first_process_is_killed_on_other_systems(cluster, monkeypatch):
     monkeypatch.setattr(processes, "sys", SimpleNamespace(**vars(sys) | {"platform": "darwin"}))
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=cluster.endpoints[0])
     assert cli("lock", "x", "--", "sh", "-c", "exit 7").code == 7
+    script = 'trap "exit 8" TERM; kill $PPID; while :; do sleep 0.01; done'
+    assert cli("lock", "x", "--", "sh", "-c", script).code == 8
     script = f'trap "" TERM; {shlex.join(COMMAND)} del "$KV_LOCK_KEY"; exec sleep {LONG_TTL_S}'
     assert cli("lock", "x", "--ttl", str(SHORT_TTL_S), "--", "sh", "-c", script).code == ExitCode.FAILED
 
@@ -253,9 +386,7 @@ def test_command_uses_the_terminal_like_any_job(terminal, client, tmp_path):
     for _ in range(2):  # a command that handles Ctrl-C goes on, and keeps the lock
         terminal.type("\x03", expect="interrupted")
     terminal.type("\x1a", expect="[148]")
-    # The shell waits only for `kv-client`. Until the program has stopped too, its pending read would take the input.
-    reader = psutil.Process(int((tmp_path / "pid").read_text()))
-    block_until(lambda: reader.status() == psutil.STATUS_STOPPED)
+    assert psutil.Process(int((tmp_path / "pid").read_text())).status() == psutil.STATUS_STOPPED
     terminal.type("fg\n", expect="program.py")
     terminal.type("give in\n", expect="GIVE IN")
     assert client.lock("x").locked()
@@ -281,3 +412,32 @@ def test_ctrl_c_ends_a_shell_loop(terminal, client, tmp_path, arguments):
     terminal.type(f"bash {tmp_path}/loop\n", expect="\nx/")
     terminal.type("\x03", expect="[130]")
     wait_for_release(client)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrapper", [[], under("lock")], ids=["alone", "wrapped"])
+def test_command_decides_what_keys_mean_and_when_it_is_suspended(terminal, wrapper):
+    terminal.type(shlex.join([*wrapper, sys.executable, "-S", probe.__file__]) + "\n", expect="ignored")
+    for key, number in {"\x03": signal.SIGINT, "\x1c": signal.SIGQUIT, "\x1a": signal.SIGTSTP}.items():
+        terminal.type(key, expect=f"{number}\r")
+    terminal.type(f"default {signal.SIGTSTP}\n", expect="ok")
+    terminal.type(f"raise {signal.SIGTSTP}\n", expect="[148]")
+    terminal.type("fg\n", expect="probe.py")
+    terminal.type("exit 7\n", expect="[7]")
+
+
+@pytest.mark.slow
+def test_repeated_ctrl_c_ends_the_background_jobs_of_a_script(start):
+    process = start(*under("lock"), "sh", "-c", "(echo started; exec sleep 600) & wait")
+    read_line(process)
+    block_until(lambda: os.killpg(process.pid, signal.SIGINT) or process.poll() is not None)
+    assert process.returncode == -signal.SIGINT
+
+
+@pytest.mark.slow
+def test_job_with_orphans_is_suspended_once(terminal):
+    script = "(sleep 600 &); (sleep 600 &); echo $((6 * 7))up; read line; kill 0"
+    terminal.type(shlex.join([*under("lock"), "sh", "-c", script]) + "\n", expect="42up")
+    terminal.type("\x1a", expect="[148]")
+    terminal.type("fg\n", expect="kill 0")
+    terminal.type("\n", expect="[143]")

@@ -1,0 +1,35 @@
+"""A process that finds out whether a signal was sent to `kv-client` alone, or to its whole job. Linux only.
+
+Ctrl-C, `kill %1` and systemd signal the command too, and many programs take a second signal as an order to skip their
+cleanup. The system does not tell a process who else got a signal. So this script runs in the same process group, with
+all signals blocked: what is pending here was sent to the job.
+
+It reads each signal of `kv-client` as one byte, and writes that byte and the answer to `kvclient.cli.supervisor`.
+"""
+
+import os
+import signal
+import time
+
+_SPREAD_S = 0.02  # systemd signals the processes of a service one by one
+
+
+def _sent_to_job() -> set[int]:
+    pending: set[int] = set(signal.sigpending())
+    # Suspending and resuming discard each other's pending signals. One that was overtaken must not be repeated.
+    job_control = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT}
+    return pending | job_control if pending & job_control else pending
+
+
+def _main() -> None:
+    while numbers := os.read(0, 4096):
+        if not _sent_to_job().issuperset(numbers):
+            time.sleep(_SPREAD_S)
+        for_job = _sent_to_job()
+        for number in numbers:
+            signal.sigtimedwait([number], 0)  # it is no longer pending
+            os.write(1, bytes([number, number in for_job]))
+
+
+if __name__ == "__main__":
+    _main()

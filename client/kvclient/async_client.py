@@ -26,7 +26,7 @@ from kvclient.api.cluster import AsyncCluster
 from kvclient.api.history import Change, Diff, History, Moment, parse_moment, to_revision
 from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, keep_alive_call, list_call, time_to_live_call
 from kvclient.api.maintenance import AsyncMaintenance
-from kvclient.api.plan import KeyReader, Plan, put_many
+from kvclient.api.plan import KeyReader, Plan, decode_plan, put_many
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
@@ -264,7 +264,7 @@ class AsyncClient(Generic[V]):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections and fail the pending calls."""
+        """Close all connections and fail the pending calls. Those that wait for a lock leave its queue first."""
         await self._connections.close()
 
     # Reads
@@ -510,7 +510,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan:
+    ) -> Plan[V]:
         """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
 
         The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
@@ -526,9 +526,8 @@ class AsyncClient(Generic[V]):
         raw = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
         pruned = None if prune is None else to_bytes(prune)
         base = None if unchanged_since is None else (await self._resolve(unchanged_since, timeout))[0]
-        return await self._dispatcher.run_on_loop(
-            put_many(reader, raw, prune=pruned, unchanged_since=base, dry_run=dry_run, atomic=atomic)
-        )
+        work = put_many(reader, raw, prune=pruned, unchanged_since=base, dry_run=dry_run, atomic=atomic)
+        return decode_plan(self._values, await self._dispatcher.run_on_loop(work))
 
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key, or with `prefix` atomically all keys that start with it.
@@ -751,7 +750,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan:
+    ) -> Plan[V]:
         """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
         The rollback is a new write, so watchers see it and it can be rolled back too. A value that `history` lists
@@ -774,9 +773,8 @@ class AsyncClient(Generic[V]):
             UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
         """
         history = self._history(key, timeout, prefix=prefix)
-        return await self._dispatcher.run_on_loop(
-            history.rollback(to, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
-        )
+        work = history.rollback(to, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
+        return decode_plan(self._values, await self._dispatcher.run_on_loop(work))
 
     # Leases and coordination
 
@@ -841,14 +839,14 @@ class AsyncClient(Generic[V]):
         """
         return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncElection:
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncElection[V]:
         """Create a handle for campaigning in or observing a leader election.
 
         Args:
             name: The non-empty election name, as for `lock`.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
         """
-        return AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix)
+        return AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix, values=self._values)
 
     def semaphore(
         self, name: Text, limit: int, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None

@@ -15,11 +15,10 @@ from kvclient.blocking.recipes import (
     Election,
     Group,
     GroupMember,
-    GroupWatch,
-    LeaderObserver,
     Leadership,
     Lock,
     Mirror,
+    Observer,
     ReadWriteLock,
     Semaphore,
 )
@@ -42,8 +41,9 @@ from kvclient.model.results import (
 )
 from kvclient.model.transaction import Comparison
 from kvclient.options import ClientOptions
-from kvclient.recipes.group import AsyncGroup, AsyncGroupMember, AsyncGroupWatch
-from kvclient.recipes.locks import AsyncElection, AsyncLeaderObserver, AsyncLeadership, AsyncLock
+from kvclient.recipes.group import AsyncGroup, AsyncGroupMember
+from kvclient.recipes.informer import AsyncObserver
+from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncMirror, MirrorSnapshot
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
 
@@ -54,14 +54,13 @@ __all__ = [
     "AsyncElection",
     "AsyncGroup",
     "AsyncGroupMember",
-    "AsyncGroupWatch",
-    "AsyncLeaderObserver",
     "AsyncLeadership",
     "AsyncLease",
     "AsyncLock",
     "AsyncMaintenance",
     "AsyncMirror",
     "AsyncNamespace",
+    "AsyncObserver",
     "AsyncReadWriteLock",
     "AsyncSemaphore",
     "AsyncTransaction",
@@ -84,10 +83,8 @@ __all__ = [
     "Event",
     "Group",
     "GroupMember",
-    "GroupWatch",
     "HistoryGap",
     "KeyValue",
-    "LeaderObserver",
     "Leadership",
     "Lease",
     "LeaseRef",
@@ -99,6 +96,7 @@ __all__ = [
     "MirrorSnapshot",
     "Moment",
     "Namespace",
+    "Observer",
     "Permission",
     "Plan",
     "PrefixUsage",

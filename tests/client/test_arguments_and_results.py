@@ -15,7 +15,6 @@ from kvclient import (
     Codec,
     Compare,
     DeadlineExceeded,
-    FailedPrecondition,
     Get,
     NotAcquired,
     Put,
@@ -58,17 +57,17 @@ def test_results_are_true_only_if_something_matched(kv):
 
 
 @pytest.mark.parametrize("ttl", [None, 60])
-def test_data_under_a_lock_name_is_an_error(kv, ttl):
-    kv.put("orders/17", "new", ttl=ttl)
+def test_data_under_a_lock_name_is_reported_and_blocks_nobody(kv, ttl, caplog):
+    for value in ("new", "paid"):
+        kv.put("orders/17", value, ttl=ttl)
     election = kv.election("orders")
-    for operation in (
-        kv.lock("orders").acquire,
-        partial(election.campaign, "me"),
-        election.leader,
-        lambda: next(election.observe()),
-    ):
-        with pytest.raises(FailedPrecondition, match="orders/17 is not a contender"):
-            operation()
+    assert election.leader() is None
+    with election.campaign("me", timeout=0):
+        kv.put("orders/18", "new", ttl=ttl)
+        assert election.leader().value == next(election.observe()).value == b"me"
+        assert not kv.lock("orders").acquire(blocking=False)
+        kv.delete("orders/18")
+    assert "orders/17" in caplog.text
     assert [entry.key for entry in kv.get("", prefix=True)] == [b"orders/17"]
 
 
@@ -230,8 +229,10 @@ HOLDERS = {
     "reader": lambda typed: typed.rwlock("held").read(),
     "writer": lambda typed: typed.rwlock("held").write(),
     "semaphore": lambda typed: typed.semaphore("held", 2),
-    "election": lambda typed: typed.election("held").campaign("10.0.0.7:80"),
-    "election with a binary value": lambda typed: typed.election("held").campaign(b"\xff"),
+    "election": lambda typed: typed.namespace("", values="bytes").election("held").campaign("10.0.0.7:80"),
+    "election with a binary value": lambda typed: (
+        typed.namespace("", values="bytes").election("held").campaign(b"\xff")
+    ),
     "group": lambda typed: typed.group("held").join("7"),
 }
 

@@ -51,6 +51,8 @@ def use_numbers(client: Client[int]) -> None:
     assert_type(client.mirror("")["k"], int)
     assert_type(client.group("g").members(), dict[str, int])
     assert_type(next(client.group("g").watch()), dict[str, int])
+    assert_type(next(client.election("e").observe()), KeyValue[int] | None)
+    assert_type(client.election("e").campaign(1), Leadership[int])
     assert_type(next(client.scan("")).value, int)
     assert_type(client.update("n", lambda number: number - 1 if number else DELETE), int | None)
     client.update("n", lambda _: None)  # type: ignore[arg-type, return-value]

@@ -19,6 +19,16 @@ _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_beha
 
 MUTANTS: Final = (
     Mutant(
+        "lets a holder hide a loss from its other blocks",
+        Edit(KeepAlive.stop, "self._mark_lost()", "pass"),
+        test=f"{_HOLDING}::test_long_block_stays_lost_beside_short_ones[asyncio]",
+    ),
+    Mutant(
+        "lets a holder be passed as soon as its key is overwritten",
+        Edit(AsyncLock._contenders, "kv.version > 1", "False"),
+        test="tests/client/recipes/test_locks.py::test_overwritten_key_blocks_others_until_its_lease_ends",
+    ),
+    Mutant(
         "lets a holder follow its lease and not its key",
         Edit(KeepAlive._check_key, "self.lose_key()", "pass"),
         test=f"{_KEY_IS_GONE}[lock-asyncio]",

@@ -9,8 +9,8 @@ to standard etcd unary RPCs. All other calls, and requests too large for a batch
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
@@ -33,6 +33,8 @@ from kvclient.model.arguments import Duration
 from kvclient.model.results import EndpointStatus
 
 T = TypeVar("T")
+
+INTERRUPTED_WAIT_S = 1.0  # how long to wait for a revocation after Ctrl-C, a cancellation or `close`
 
 _new_lock = unpatched_by_gevent("_thread", "allocate_lock")
 
@@ -63,7 +65,8 @@ class ConnectionManager:
         self._pipeline: Pipeline | None = None
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._closed = False
+        self._waits: dict[asyncio.Future[None], Callable[[], None]] = {}  # the end of each, and how to interrupt it
+        self._is_closing = self._closed = False
         self._binding = _new_lock()  # the loops of several threads may try to take the client at once
         self.contended_keys: dict[bytes, Contention] = {}
         objects_to_reset_after_fork.add(self)
@@ -78,10 +81,10 @@ class ConnectionManager:
         return self._unbind()
 
     def _unbind(self) -> object:
-        inherited = (self._pool, self._pipeline, self._tasks)
+        inherited = (self._pool, self._pipeline, self._tasks, self._waits)
         if self._pool is not None:
             self._pool.is_closed = True
-        self._pool, self._pipeline, self._tasks = None, None, set()
+        self._pool, self._pipeline, self._tasks, self._waits = None, None, set(), {}
         self.contended_keys = {}
         self.context.cluster.id_change_listeners.clear()
         self.context.rng.seed()  # otherwise all children would retry at the same moments
@@ -334,10 +337,36 @@ class ConnectionManager:
         """Return whether a spawned task is unfinished and was not left behind by a fork. Thread-safe."""
         return task in self._tasks
 
+    @asynccontextmanager
+    async def interrupted_by_close(self) -> AsyncIterator[None]:
+        """Let `close` cancel the block while it can still clean up on the server. It then raises `ClientClosed`."""
+        if self._is_closing:
+            raise ClientClosed
+        task, ended = asyncio.current_task(), self.pool().loop.create_future()
+
+        def interrupt() -> None:
+            if task is not None and not task.cancelling():  # a second cancellation would interrupt the cleanup
+                scope.reschedule(0)
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                self._waits[ended] = interrupt
+                yield
+        except TimeoutError:
+            raise ClientClosed from None
+        finally:
+            self._waits.pop(ended, None)
+            ended.set_result(None)
+
     async def close(self) -> None:
-        """Cancel background tasks, fail pending calls and close all connections."""
+        """Cancel waits and background tasks, fail pending calls and close all connections."""
         with self._binding:
             self._leave_closed_loop()
+        self._is_closing = True
+        for interrupt in self._waits.values():
+            interrupt()
+        if self._waits:
+            await asyncio.wait(self._waits, timeout=INTERRUPTED_WAIT_S)
         self._closed = True
         for task in self._tasks:
             task.cancel()

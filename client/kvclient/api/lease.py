@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NoReturn, Self, TypeVar
@@ -25,7 +26,7 @@ from kvproto.methods import PATHS
 
 from kvclient._connection.calls import Call, get, new_lease_id, revoke_call
 from kvclient._connection.context import remaining_s
-from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import Failure, parse_new_cluster_id
 from kvclient.errors import (
     ClientClosed,
@@ -46,7 +47,6 @@ from kvclient.model.results import LeaseStatus
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
-INTERRUPTED_WAIT_S: Final = 1.0  # how long to wait for a revocation after Ctrl-C or a cancellation
 CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
 
 T = TypeVar("T")
@@ -235,6 +235,8 @@ class KeepAlive:
         if self.is_inherited:
             return
         self._was_released |= self.is_held or self._is_in_doubt
+        if self.is_lost:  # after a pause, the caller can notice that before the renewals do
+            self._mark_lost()
         if self._revocation is None and (clock() < self._deadline.expires_at or self._is_in_doubt):
             with suppress(ClientClosed):
                 self._revocation = self._connections.spawn(self._revoke(timeout_s))
@@ -335,7 +337,8 @@ class KeepAlive:
             self._failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
             await asyncio.sleep(min(RETRY_INTERVAL_S, max(0.0, self._deadline.expires_at - clock())))
         else:
-            self._deadline.reset(ttl_s, requested_at=now)
+            if self.is_held:  # a late answer must not undo a loss that a caller may have seen
+                self._deadline.reset(ttl_s, requested_at=now)
             if not ttl_s:
                 self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
 
@@ -449,7 +452,7 @@ class AsyncLeaseHolder:
         """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
 
         Raises:
-            LeaseLost: If it was lost and has not been released. The next call grants a new lease.
+            LeaseLost: If it was lost and has not been released, or a block that lost it is still open.
         """
         await self._take(Use(asyncio.current_task()))
         return True
@@ -462,6 +465,10 @@ class AsyncLeaseHolder:
             if self._is_acquired:
                 await self._release_and_raise_if_lost()
                 return
+            if losses := [block.loss for block in self._blocks.copy() if block.loss is not None]:
+                # With a new lease, `is_held` would tell those blocks to go on.
+                await asyncio.sleep(RETRY_INTERVAL_S)  # lets them end even if the caller retries at once
+                raise copy(losses[0])
             self._owner = use
             try:
                 await self._start(use)

@@ -7,7 +7,7 @@ etcd's reads and transactions.
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -26,6 +26,7 @@ from kvclient.errors import (
 )
 from kvclient.model.keys import KeyRange, prefix_range, single_key, to_printable
 from kvclient.model.results import KeyValue, RangeResult, V
+from kvclient.model.values import Codec, UndecodableValue, decode_kv
 
 __all__ = ["Difference", "HistoryGap", "Plan"]
 
@@ -65,8 +66,8 @@ class HistoryGap:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """What `rollback` or `put_many` did or would do. Values are not decoded, because the old ones may be malformed.
+class Plan(Generic[V]):
+    """What `rollback` or `put_many` did or would do. A value that the `values` format rejects comes as bytes.
 
     Attributes:
         base_revision: The revision before the writes. Rolling back to it undoes them.
@@ -78,11 +79,23 @@ class Plan:
     """
 
     base_revision: int
-    differences: tuple[Difference[bytes], ...]
+    differences: tuple[Difference[V], ...]
     leased_keys: tuple[bytes, ...]
     revision: int | None = None
     to: int | None = None
     gap: HistoryGap | None = None
+
+
+def decode_plan(codec: Codec[V], plan: Plan[Any]) -> Plan[V]:
+    """Decode the values in `plan`. A malformed one is no error, because the plan may be what repairs it."""
+
+    def decode(kv: KeyValue | None) -> KeyValue[Any] | None:
+        with suppress(UndecodableValue):
+            return None if kv is None else decode_kv(codec, kv)
+        return kv
+
+    differences = (Difference(item.key, decode(item.old), decode(item.new)) for item in plan.differences)
+    return replace(plan, differences=tuple(differences))
 
 
 Pairs: TypeAlias = AsyncIterator[Difference[bytes]]

@@ -120,7 +120,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
 
         Raises:
-            LeaseLost: If it was lost and has not been released. The next call grants a new lease.
+            LeaseLost: If it was lost and has not been released, or a block that lost it is still open.
         """
         self._use(self._inner._take)
         return True

@@ -245,7 +245,7 @@ class Client(Blocking[AsyncClient[V]]):
         self.close()
 
     def close(self) -> None:
-        """Close all connections and fail the pending calls."""
+        """Close all connections and fail the pending calls. Those that wait for a lock leave its queue first."""
         self._dispatcher.close()
 
     # Reads
@@ -436,7 +436,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan:
+    ) -> Plan[V]:
         """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
 
         The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
@@ -606,7 +606,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan:
+    ) -> Plan[V]:
         """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
         The rollback is a new write, so watchers see it and it can be rolled back too. A value that `history` lists
@@ -697,7 +697,7 @@ class Client(Blocking[AsyncClient[V]]):
         """
         return Lock(self._inner.lock(name, ttl, timeout=timeout), self._run)
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Election:
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Election[V]:
         """Create a handle for campaigning in or observing a leader election.
 
         Args:

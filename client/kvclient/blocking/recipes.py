@@ -5,14 +5,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import EllipsisType
-from typing import Self, TypeVar
+from typing import Generic, Self, TypeVar
 
 from kvclient.api.history import Moment
 from kvclient.blocking._base import Blocking, BlockingIterator, Runner
 from kvclient.blocking.api import LeaseHolder
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration, to_wait_s
-from kvclient.model.keys import Text
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import KeyValue, V
 from kvclient.recipes.group import AsyncGroup, AsyncGroupMember
@@ -49,7 +48,7 @@ class Lock(LeaseHolder):
         Raises:
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
             LeaseLost: If the lock's lease was lost while waiting.
-            FailedPrecondition: If an ordinary key lies under the lock's name.
+            ClientClosed: If another thread or task closes the client. The caller has then left the queue.
             KvError: If a request fails, for example because the cluster is unreachable.
         """
         return self._use(partial(self._inner._acquire, blocking=blocking, timeout=timeout))
@@ -66,7 +65,6 @@ class Lock(LeaseHolder):
         """Ask the cluster whether any client holds a lock of this name. `is_held` says whether this object does.
 
         Raises:
-            FailedPrecondition: If an ordinary key lies under the lock's name.
             KvError: If the request fails.
         """
         return self._run(self._inner.locked())
@@ -89,12 +87,12 @@ class Lock(LeaseHolder):
         return self._inner.fencing_token
 
 
-class Leadership(Lock):
+class Leadership(Lock, Generic[V]):
     """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
 
-    _inner: AsyncLeadership
+    _inner: AsyncLeadership[V]
 
-    def proclaim(self, value: Text) -> None:
+    def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
 
         Raises:
@@ -103,11 +101,15 @@ class Leadership(Lock):
         self._run(self._inner.proclaim(value))
 
 
-class LeaderObserver(BlockingIterator[KeyValue | None]):
-    """An iterator over an election's leaders. It runs until closed or garbage collected."""
+class Observer(BlockingIterator[T]):
+    """An iterator over an election's leaders or a group's members, returned by `Election.observe` and `Group.watch`.
+
+    After its first item it continues through outages, compactions and restores, and raises only if access is denied
+    or the client is closed. It runs until closed or garbage collected.
+    """
 
 
-class Election(Blocking[AsyncElection]):
+class Election(Blocking[AsyncElection[V]]):
     """A leader election among clients, returned by `Client.election`.
 
     Example:
@@ -117,32 +119,33 @@ class Election(Blocking[AsyncElection]):
         ```
     """
 
-    def campaign(self, value: Text, *, timeout: Duration | None = None) -> "Leadership":
+    def campaign(self, value: V | str, *, timeout: Duration | None = None) -> "Leadership[V]":
         """Wait until this client is the leader. With asyncio, use `async with` or `await`.
 
         The leadership lasts until it is released, its `with` block ends, its lease is lost or its key is deleted.
 
         Args:
-            value: The value that observers see while this client leads, such as its address.
+            value: What observers see while this client leads, such as its address, in the client's `values` format.
             timeout: How long to wait for the leadership, as for `Client.lock`.
 
         Raises:
             NotAcquired: If another client still leads after `timeout`.
+            ClientClosed: If another thread or task closes the client. The candidate has then left the queue.
         """
-        leadership = Leadership(self._inner.campaign(value, timeout=timeout), self._run)
+        leadership: Leadership[V] = Leadership(self._inner.campaign(value, timeout=timeout), self._run)
         leadership._use(leadership._inner._campaign)
         return leadership
 
-    def leader(self) -> KeyValue | None:
-        """Return the leader's key and value, or None if there are no candidates."""
+    def leader(self) -> KeyValue[V] | None:
+        """Return the leader's key and value, or None without candidates. A value that `values` rejects is text."""
         return self._run(self._inner.leader())
 
-    def observe(self) -> "LeaderObserver":
+    def observe(self) -> Observer[KeyValue[V] | None]:
         """Iterate over the current leader and then each change, with None for no leader.
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """
-        return LeaderObserver(self._inner.observe(), self._run)
+        return Observer(self._inner.observe(), self._run)
 
 
 class Semaphore:
@@ -210,15 +213,12 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
         return Lock(self._inner.write(), self._run)
 
 
-class GroupWatch(BlockingIterator[dict[str, V]]):
-    """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
-
-
 class GroupMember(LeaseHolder):
     """A membership, returned by `Group.join`.
 
     If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. It gives
-    up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`.
+    up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`. After it has left,
+    `acquire` joins again.
     """
 
     _inner: AsyncGroupMember
@@ -236,14 +236,6 @@ class GroupMember(LeaseHolder):
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
         return self._run(self._inner.wait_until_lost(timeout=timeout))
-
-    def acquire(self) -> bool:
-        """Join the group again after leaving it. Does nothing while this is a member.
-
-        Raises:
-            LeaseLost: If another member has taken its id and it has not been released. The next call joins.
-        """
-        return super().acquire()
 
 
 class Group(Blocking[AsyncGroup[V]]):
@@ -274,14 +266,13 @@ class Group(Blocking[AsyncGroup[V]]):
     def members(self) -> dict[str, V]:
         """Return each member's data by its id, in the order of joining.
 
-        Raises:
-            FailedPrecondition: If an ordinary key lies directly under the group's name.
+        A key without a lease, or with data that the `values` format rejects, is left out and logged as a warning.
         """
         return self._run(self._inner.members())
 
-    def watch(self) -> "GroupWatch[V]":
+    def watch(self) -> Observer[dict[str, V]]:
         """Return an iterator over the result of `members`, now and after each change."""
-        return GroupWatch(self._inner.watch(), self._run)
+        return Observer(self._inner.watch(), self._run)
 
     def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.

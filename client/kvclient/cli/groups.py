@@ -76,6 +76,8 @@ def join(
 def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
     """Print the id and data of each member of the group NAME.
 
+    A key without a lease is not a member, and is reported on standard error.
+
     \b
     Example:
       kv-client group list web

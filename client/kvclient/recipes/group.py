@@ -4,26 +4,39 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import AsyncIterator, Generator
+from collections.abc import Generator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Generic, Self
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.lease import AsyncLeaseHolder, Use
-from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition, KvError, LeaseLost
+from kvclient.errors import ClientClosed, Code, DeadlineExceeded, KvError, LeaseLost, OutOfRange
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, to_printable
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
-from kvclient.model.values import Codec, decode_value, encode_value
+from kvclient.model.values import Codec, decode_kv, encode_value
+from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 from kvclient.recipes.locks import reserved_range
 
 logger = logging.getLogger(__name__)
 
 _REJOIN_INTERVAL_S: Final = 1.0
+
+
+def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] | None:
+    if b"/" in kv.key.removeprefix(prefix):  # it belongs to a longer name, such as the group NAME/web
+        return None
+    if not kv.lease:
+        raise ValueError(f"{to_printable(kv.key)} has no lease, so it is not a member; delete it if it stays")
+    return decode_kv(values, kv)
+
+
+def _data_by_id(members: list[KeyValue[V]]) -> dict[str, V]:
+    return {kv.key.rpartition(b"/")[2].decode(errors="backslashreplace"): kv.value for kv in members}
 
 
 class AsyncGroup(Generic[V]):
@@ -37,6 +50,8 @@ class AsyncGroup(Generic[V]):
         self._ttl_s = ttl_s
         self._timeout_s = connections.context.timeout_s
         self._values = values
+        self._parse = partial(_parse_member, self._range.key, values)
+        self._listed = Entries(self._range.key, self._parse)  # kept so that `members` reports a bad entry only once
         # The members that have joined through this object and have yet to `wait_for`, with their thread or task.
         self._arrivals: dict[AsyncGroupMember, object] = {}
 
@@ -57,14 +72,15 @@ class AsyncGroup(Generic[V]):
     async def members(self) -> dict[str, V]:
         """Return each member's data by its id, in the order of joining.
 
-        Raises:
-            FailedPrecondition: If an ordinary key lies directly under the group's name.
+        A key without a lease, or with data that the `values` format rejects, is left out and logged as a warning.
         """
-        return (await self._read(revision=0))[0]
+        self._listed.replace(await self._connections.run(calls.range_(self._range), self._timeout_s))
+        return _data_by_id(self._listed.by_arrival())
 
-    def watch(self) -> "AsyncGroupWatch[V]":
+    def watch(self) -> AsyncObserver[dict[str, V]]:
         """Return an iterator over the result of `members`, now and after each change."""
-        return AsyncGroupWatch(self, revision=0)
+        informer = Informer(self._connections, Entries(self._range.key, self._parse))
+        return AsyncObserver(informer, _data_by_id, leader_only=False)
 
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
@@ -82,15 +98,19 @@ class AsyncGroup(Generic[V]):
 
     async def _wait_for(self, count: int, timeout_s: float | None, *, caller: object) -> dict[str, V]:
         arrival = next((member for member, owner in self._arrivals.items() if owner == caller), None)
-        watch = AsyncGroupWatch(self, revision=0 if arrival is None else arrival._revision)
+        informer = Informer(self._connections, Entries(self._range.key, self._parse))
         try:
-            members = await anext(watch)
+            await informer.load(0 if arrival is None else arrival._joined_revision)
+        except OutOfRange:  # a compaction or a restore has discarded that revision
+            await informer.load()
+        try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    while len(members) < count:
-                        members = await anext(watch)
+                    while len(informer.entries.by_arrival()) < count:
+                        await informer.advance(coalesce=False)
         finally:
-            await watch.close()
+            await informer.close()
+        members = _data_by_id(informer.entries.by_arrival())
         if len(members) < count and arrival is not None:
             members = await self.members()  # a short wait ends before the watch has caught up with the present
         if len(members) < count:
@@ -100,28 +120,6 @@ class AsyncGroup(Generic[V]):
         if arrival is not None:
             self._arrivals.pop(arrival, None)
         return members
-
-    async def _read(self, *, revision: int) -> tuple[dict[str, V], int]:
-        result = await self._connections.run(calls.range_(self._range, revision=revision), self._timeout_s)
-        by_arrival = sorted((kv for kv in result if not self._is_nested(kv.key)), key=lambda kv: kv.create_revision)
-        return {self._id_of(kv.key): self._data_of(kv) for kv in by_arrival}, revision or result.revision
-
-    def _is_nested(self, key: bytes) -> bool:
-        """Return whether a key belongs to a longer name, such as the group `NAME/web`."""
-        return b"/" in key.removeprefix(self._range.key)
-
-    def _id_of(self, key: bytes) -> str:
-        return key.removeprefix(self._range.key).decode(errors="backslashreplace")
-
-    def _data_of(self, kv: KeyValue) -> V:
-        if not kv.lease:
-            message = (
-                f"the key {to_printable(kv.key)} is not a member, but all keys under {to_printable(self._range.key)} "
-                "are reserved for this group; choose a name that is not a prefix of other keys"
-            )
-            endpoint = self._connections.context.endpoints[0]
-            raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
-        return decode_value(self._values, kv.key, kv.value)
 
 
 class AsyncGroupMember(AsyncLeaseHolder):
@@ -135,7 +133,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._member_id = member_id
         self._key = group._range.key + member_id.encode()
         self._data = data
-        self._revision = 0
+        self._joined_revision = self._written_revision = 0  # of the first and the latest put of its key
         self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
         self._loss: LeaseLost | None = None  # set if it has given up
         self._reminder = Reminder("join() was never awaited or entered, so this client did not join the group")
@@ -174,20 +172,13 @@ class AsyncGroupMember(AsyncLeaseHolder):
             return True
         return bool((await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout)))[0])
 
-    async def acquire(self) -> bool:
-        """Join the group again after leaving it. Does nothing while this is a member.
-
-        Raises:
-            LeaseLost: If another member has taken its id and it has not been released. The next call joins.
-        """
-        return await super().acquire()
-
     async def _start(self, use: Use) -> None:
         self._reminder.dismiss()
         self._loss = None
         keep_alive = await self._start_lease()
         call = calls.put(self._key, self._data, keep_alive.lease_id)
-        self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
+        result = await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)
+        self._joined_revision = self._written_revision = result.revision
         keep_alive.follow(self._key)
         self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
         self._group._arrivals[self] = use.caller
@@ -211,16 +202,17 @@ class AsyncGroupMember(AsyncLeaseHolder):
         """Put the key on a new lease, retrying until that succeeds. Return False if it belongs to another member."""
         while True:
             try:
-                call = calls.get(self._key)
-                kv = await self._connections.run_unary(call, self._timeout_s)
-                if kv is not None and kv.lease not in own_leases:
+                kv = await self._connections.run_unary(calls.get(self._key), self._timeout_s)
+                # A key without a lease was edited by hand, and an older one has come back with a backup.
+                if kv and kv.lease and kv.lease not in own_leases and kv.mod_revision > self._written_revision:
                     return False
                 if not self._require_keep_alive().is_held:
                     await self._start_lease()
                 own_leases.add(self.lease_id)
                 is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
                 txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
-                if (await self._connections.run_unary(calls.transaction(txn), self._timeout_s)).succeeded:
+                if (result := await self._connections.run_unary(calls.transaction(txn), self._timeout_s)).succeeded:
+                    self._written_revision = result.revision
                     self._require_keep_alive().follow(self._key)
                     return True
             except ClientClosed:
@@ -235,48 +227,3 @@ class AsyncGroupMember(AsyncLeaseHolder):
         if rejoiner is not None and self._connections.is_running(rejoiner):
             rejoiner.cancel()
         await super()._release()
-
-
-class AsyncGroupWatch(AsyncIterator[dict[str, V]], Generic[V]):
-    """The asyncio version of `GroupWatch`."""
-
-    def __init__(self, group: AsyncGroup[V], *, revision: int) -> None:
-        self._group = group
-        self._first_revision = revision
-        self._members: dict[str, V] = {}
-        self._watch: AsyncWatch | None = None
-        self._is_closed = False
-
-    async def __anext__(self) -> dict[str, V]:
-        while not self._is_closed:
-            try:
-                await self._advance()
-            except Compacted:
-                self._watch, self._first_revision = None, 0
-            else:
-                if not self._is_closed:
-                    return dict(self._members)
-        raise StopAsyncIteration
-
-    async def _advance(self) -> None:
-        group = self._group
-        if self._watch is None:
-            self._members, revision = await group._read(revision=self._first_revision)
-            cursor = WatchCursor(group._range, start_revision=revision + 1, prev_kv=False)
-            self._watch = AsyncWatch(group._connections, cursor, timeout_s=group._timeout_s)
-            return
-        while (event := await self._watch.next()) is not None and group._is_nested(event.key):
-            pass
-        if event is None:
-            self._is_closed = True
-        elif event.kv is None:
-            self._members.pop(group._id_of(event.key), None)
-        else:
-            self._members[group._id_of(event.key)] = group._data_of(event.kv)
-
-    async def close(self) -> None:
-        """End the iteration, waking any task that is waiting for a change."""
-        self._group._connections.check_loop()
-        self._is_closed = True
-        if self._watch is not None:
-            await self._watch.close()

@@ -5,30 +5,32 @@ when the lease expires. The key with the lowest create revision holds the lock, 
 A waiter watches only its predecessor, the key just ahead of its own, so a release wakes one waiter.
 An election is a lock whose key carries a value.
 
-The keys of the lock NAME/part lie in the range of the lock NAME. etcd's clients wait for them; this one skips them.
+Other keys can lie under NAME/, such as those of the lock NAME/part. etcd's clients wait for them; this one skips them.
 """
 
 import asyncio
+import logging
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Generator, Sequence
+import re
+from collections.abc import Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from types import EllipsisType
-from typing import Any, Self, TypeVar
+from typing import Any, Generic, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import AsyncLeaseHolder, KeepAlive, Use, clock
+from kvclient.api.lease import CLOCK_CHECK_S, AsyncLeaseHolder, KeepAlive, Use, clock, time_to_live_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     ClusterChanged,
     Code,
     Compacted,
     DeadlineExceeded,
-    FailedPrecondition,
     KvError,
     LeaseLost,
     NotAcquired,
@@ -37,10 +39,14 @@ from kvclient.errors import (
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.model.misuse import Reminder
-from kvclient.model.results import Event, KeyValue, RangeResult
+from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
+from kvclient.model.values import Codec, decode_kv, encode_value
+from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
-T = TypeVar("T")
+logger = logging.getLogger(__name__)
+
+_LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")  # 63 random bits; a shorter number is more likely the name of data
 
 
 def reserved_range(name: Text, namespace: bytes) -> KeyRange:
@@ -50,17 +56,8 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
     return prefix_range(namespace + to_bytes(name) + b"/")
 
 
-def _contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[KeyValue]:
-    """Leave out the contenders for longer names such as NAME/part. Raise if a key is data, which is never released."""
-    for kv in kvs:
-        if not (kv.lease and kv.key.endswith(b"/%x" % kv.lease)):
-            message = (
-                f"the key {to_printable(kv.key)} is not a contender, but all keys under {to_printable(queue.key)} are "
-                "reserved for this lock or election; choose a name that is not a prefix of other keys"
-            )
-            endpoint = connections.context.endpoints[0]
-            raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
-    return [kv for kv in kvs if kv.key == queue.key + b"%x" % kv.lease]
+def _as_contender(queue: KeyRange, kv: KeyValue) -> KeyValue | None:
+    return kv if kv.lease and kv.key == queue.key + b"%x" % kv.lease else None
 
 
 def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
@@ -81,17 +78,13 @@ def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tupl
     return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False, grants_leases=True)
 
 
-async def _find_holder(
-    connections: ConnectionManager, queue: KeyRange, *, cluster_id: int = 0
-) -> tuple[KeyValue | None, int]:
-    """Return the holder's key, if any, and the store's revision."""
-    for limit in (1, 0):  # all keys are needed only if the first belongs to a longer name
-        call = _by_create_revision(queue, "ASCEND", limit=limit)
-        response = await connections.run_unary(call, None, cluster_id=cluster_id)
-        contenders = _contenders(connections, queue, response.kvs)
-        if contenders or not response.more:
+async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyValue | None:
+    for limit in (1, 0):  # all keys are needed only if the first is not a contender
+        response = await connections.run_unary(_by_create_revision(queue, "ASCEND", limit=limit), None)
+        holder = next((kv for kv in response if _as_contender(queue, kv)), None)
+        if holder is not None or not response.more:
             break
-    return next(iter(contenders), None), response.revision
+    return holder
 
 
 def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int = 0) -> Call[RangeResult]:
@@ -99,18 +92,6 @@ def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int =
     call = range_(queue, limit=limit)
     call.request.MergeFrom(rpc.RangeRequest(sort_target="CREATE", sort_order=order, max_create_revision=up_to))
     return call
-
-
-async def wait_for_event(watch: AsyncWatch, is_awaited: Callable[[Event], bool], deadline: float) -> None:
-    """Wait for an event until `deadline` on `clock`, and close `watch`. An outage or compaction also ends the wait."""
-    with suppress(Compacted, Unavailable, DeadlineExceeded):
-        try:  # not `async with`, which would start the watch without regard to the deadline
-            while clock() < deadline:
-                event = await watch.next(timeout=None if deadline == math.inf else max(0.0, deadline - clock()))
-                if event is None or is_awaited(event):
-                    return
-        finally:
-            await watch.close()
 
 
 class AsyncLock(AsyncLeaseHolder):
@@ -171,10 +152,9 @@ class AsyncLock(AsyncLeaseHolder):
         """Ask the cluster whether any client holds a lock of this name. `is_held` says whether this object does.
 
         Raises:
-            FailedPrecondition: If an ordinary key lies under the lock's name.
             KvError: If the request fails.
         """
-        holder, _ = await _find_holder(self._connections, self._queue)
+        holder = await _find_holder(self._connections, self._queue)
         return holder is not None
 
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
@@ -191,7 +171,7 @@ class AsyncLock(AsyncLeaseHolder):
         Raises:
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
             LeaseLost: If the lock's lease was lost while waiting.
-            FailedPrecondition: If an ordinary key lies under the lock's name.
+            ClientClosed: If another thread or task closes the client. The caller has then left the queue.
             KvError: If a request fails, for example because the cluster is unreachable.
         """
         return await self._acquire(Use(asyncio.current_task()), blocking=blocking, timeout=timeout)
@@ -208,7 +188,8 @@ class AsyncLock(AsyncLeaseHolder):
         await self._release()
 
     async def _take(self, use: Use) -> None:
-        await self._enqueue_and_wait(use, self._wait_s)
+        async with self._connections.interrupted_by_close():
+            await self._enqueue_and_wait(use, self._wait_s)
 
     async def _acquire(self, use: Use, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
         if blocking not in (True, False):
@@ -217,7 +198,8 @@ class AsyncLock(AsyncLeaseHolder):
             raise ValueError("cannot specify a timeout for a non-blocking call")
         wait_s = self._wait_s if isinstance(timeout, EllipsisType) else to_wait_s(None if timeout == -1 else timeout)
         try:
-            await self._enqueue_and_wait(use, wait_s if blocking else 0)
+            async with self._connections.interrupted_by_close():
+                await self._enqueue_and_wait(use, wait_s if blocking else 0)
         except NotAcquired:
             return False
         return True
@@ -271,6 +253,7 @@ class AsyncLock(AsyncLeaseHolder):
             left_s = remaining_s(max(deadline, wait_until) if is_first_look else wait_until, clock())
             try:
                 position = await self._connections.run(call, min(self._timeout_s, left_s))
+                ahead = await self._contenders(position.kvs[1:])
             except (Unavailable, DeadlineExceeded):
                 if is_first_look and clock() >= wait_until:
                     raise
@@ -278,87 +261,119 @@ class AsyncLock(AsyncLeaseHolder):
                 continue  # the queue position is safe while the lease is alive
             if not position.kvs or (position.kvs[0].key, position.kvs[0].lease) != (self._stored_key, self.lease_id):
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
-            ahead = _contenders(self._connections, self._queue, position.kvs[1:])
-            is_truncated = len(position.kvs) == limit
-            has_keys_of_longer_names = len(ahead) < len(position.kvs) - 1
-            if is_truncated and has_keys_of_longer_names:
-                limit = 0  # they may hide contenders
+            if len(position.kvs) == limit and len(ahead) < limit - 1:
+                limit = 0  # the other keys may hide contenders
                 continue
             if self._lookahead:
                 ahead = ahead[: self._lookahead]
-            blockers = [contender.key for contender in self._blockers(ahead)]
+            blockers = self._blockers(ahead)
             if not blockers:
                 return
-            blocker = blockers[0]
+            blocker = blockers[0].key
             if clock() < wait_until:
-                await self._wait_for_delete(blockers, since=position.revision, deadline=wait_until)
+                await self._wait_for_change(blockers, since=position.revision, deadline=wait_until)
         message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
         raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
+
+    async def _contenders(self, kvs: Sequence[KeyValue]) -> list[KeyValue]:
+        """Select the contenders. One whose key was overwritten may not know yet, and counts until its lease ends."""
+        contenders, strays = [], []
+        for kv in kvs:
+            name = kv.key.removeprefix(self._queue.key)
+            is_contender = _as_contender(self._queue, kv) is not None
+            if not is_contender and kv.version > 1 and _LEASE_ID.fullmatch(name):
+                call = time_to_live_call(int(name, 16), keys=False)
+                is_contender = await self._connections.run_unary(call, None) is not None
+            if is_contender:
+                contenders.append(kv)
+            elif b"/" not in name:
+                strays.append(kv.key)
+        if strays:
+            logger.warning("ignoring %s, which is not a contender; keep data elsewhere", to_printable(strays[0]))
+        return contenders
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
         """Return contenders of which at least one must leave before this one's turn, or none if it has come."""
         return ahead
 
-    async def _wait_for_delete(self, keys: list[bytes], *, since: int, deadline: float) -> None:
-        """Wait until one of `keys` is deleted after revision `since`. May return early, so the caller must check."""
+    async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
+        """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
+        if not all(_as_contender(self._queue, kv) for kv in blockers):  # no event will tell of the end of its lease
+            deadline = min(deadline, clock() + CLOCK_CHECK_S)
+        keys = [kv.key for kv in blockers]
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
-        cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False, puts=False)
-        await wait_for_event(
-            AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s), lambda event: event.key in keys, deadline
-        )
+        cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
+        watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+        with suppress(Compacted, Unavailable, DeadlineExceeded, TimeoutError):
+            try:
+                async with asyncio.timeout(None if deadline == math.inf else deadline - clock()):
+                    async for event in watch:
+                        if event.key in keys:
+                            return
+            finally:
+                await watch.close()
 
     def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
         message = f"{to_printable(to_bytes(self._name))}: {message}"
         return kind(code=code, message=message, endpoint=self._connections.context.endpoints[0])
 
 
-class AsyncElection:
+class AsyncElection(Generic[V]):
     """The asyncio version of `Election`, returned by `AsyncClient.election`."""
 
-    def __init__(self, connections: ConnectionManager, name: Text, *, ttl_s: Duration, namespace: bytes) -> None:
+    def __init__(
+        self, connections: ConnectionManager, name: Text, *, ttl_s: Duration, namespace: bytes, values: Codec[V]
+    ) -> None:
+        self._values = values
         self._connections = connections
         self._name = name
         self._ttl_s = to_lease_ttl_s(ttl_s)
         self._queue = reserved_range(name, namespace)
         self._namespace = namespace
 
-    def campaign(self, value: Text, *, timeout: Duration | None = None) -> "AsyncLeadership":
+    def campaign(self, value: V | str, *, timeout: Duration | None = None) -> "AsyncLeadership[V]":
         """Wait until this client is the leader. With asyncio, use `async with` or `await`.
 
         The leadership lasts until it is released, its `with` block ends, its lease is lost or its key is deleted.
 
         Args:
-            value: The value that observers see while this client leads, such as its address.
+            value: What observers see while this client leads, such as its address, in the client's `values` format.
             timeout: How long to wait for the leadership, as for `Client.lock`.
 
         Raises:
             NotAcquired: If another client still leads after `timeout`.
+            ClientClosed: If another thread or task closes the client. The candidate has then left the queue.
         """
-        return AsyncLeadership(
-            self._connections, self._name, ttl_s=self._ttl_s, wait_s=timeout, value=value, namespace=self._namespace
-        )
+        options = {"ttl_s": self._ttl_s, "wait_s": timeout, "namespace": self._namespace}
+        return AsyncLeadership(self._connections, self._name, value, self._values, **options)
 
-    async def leader(self) -> KeyValue | None:
-        """Return the leader's key and value, or None if there are no candidates."""
-        leader, _ = await _find_holder(self._connections, self._queue)
-        return None if leader is None else strip_namespace(leader, self._namespace)
+    async def leader(self) -> KeyValue[V] | None:
+        """Return the leader's key and value, or None without candidates. A value that `values` rejects is text."""
+        return self._decode(await _find_holder(self._connections, self._queue))
 
-    def observe(self) -> "AsyncLeaderObserver":
+    def observe(self) -> AsyncObserver[KeyValue[V] | None]:
         """Iterate over the current leader and then each change, with None for no leader.
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """
-        return AsyncLeaderObserver(self._connections, self._queue, namespace=self._namespace)
+        informer = Informer(self._connections, Entries(self._queue.key, partial(_as_contender, self._queue)))
+        return AsyncObserver(informer, lambda kvs: self._decode(kvs[0] if kvs else None), leader_only=True)
+
+    def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
+        return None if kv is None else decode_kv(self._values, strip_namespace(kv, self._namespace))
 
 
-class AsyncLeadership(AsyncLock):
+class AsyncLeadership(AsyncLock, Generic[V]):
     """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
 
     _noun = "leadership"
     _truth_advice = "test is_held instead; with asyncio, start it with `await` or `async with`"
 
-    def __init__(self, connections: ConnectionManager, name: Text, **lock_options: Any) -> None:
-        super().__init__(connections, name, **lock_options)
+    def __init__(
+        self, connections: ConnectionManager, name: Text, value: V | str, values: Codec[V], **options: Any
+    ) -> None:
+        super().__init__(connections, name, value=encode_value(values, value), **options)
+        self._values = values
         self._reminder = Reminder("campaign() was never awaited or entered, so this client did not become the leader")
         self._is_unclaimed = False  # whether the campaign has been won, and no `with` or `acquire` has followed yet
 
@@ -385,14 +400,15 @@ class AsyncLeadership(AsyncLock):
         else:
             await super()._enqueue_and_wait(use, wait_s)
 
-    async def proclaim(self, value: Text) -> None:
+    async def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
 
         Raises:
             LeaseLost: If this client is no longer the leader.
         """
-        is_leader = Compare.create(self._stored_key) == self.fencing_token
-        call = transaction(TransactionBuilder().when(is_leader).then(Put(self._stored_key, value, self.lease_id)))
+        key, raw = self._stored_key, encode_value(self._values, value)
+        is_leader = Compare.create(key) == self.fencing_token, Compare.lease(key) == self.lease_id
+        call = transaction(TransactionBuilder().when(*is_leader).then(Put(key, raw, self.lease_id)))
         keep_alive, was_acquired = self._require_keep_alive(), self._is_acquired
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
             result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
@@ -401,49 +417,3 @@ class AsyncLeadership(AsyncLock):
             if was_acquired:  # otherwise the lease may be that of a new campaign
                 keep_alive.lose_key()
         raise keep_alive.lease_lost_error()
-
-
-class AsyncLeaderObserver(AsyncIterator[KeyValue | None]):
-    """An async iterator over an election's leaders. It runs until closed or garbage collected."""
-
-    def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, namespace: bytes) -> None:
-        self._namespace = namespace
-        self._connections = connections
-        self._key_range = key_range
-        self._watch: AsyncWatch | None = None
-        self._cluster_id = 0
-        self._has_yielded = False
-        self._is_closed = False
-        self._leader: KeyValue | None = None
-
-    async def __anext__(self) -> KeyValue | None:
-        while not self._is_closed:
-            if self._watch is not None and not await self._wait_for_change(self._watch):
-                break
-            leader, revision = await _find_holder(self._connections, self._key_range, cluster_id=self._cluster_id)
-            self._cluster_id = self._connections.context.cluster.id
-            if self._watch is None:
-                cursor = WatchCursor(self._key_range, start_revision=revision + 1, prev_kv=False)
-                self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._connections.context.timeout_s)
-            if leader != self._leader or not self._has_yielded:
-                self._leader, self._has_yielded = leader, True
-                return None if leader is None else strip_namespace(leader, self._namespace)
-        raise StopAsyncIteration
-
-    async def close(self) -> None:
-        """End the iteration, waking any task that is waiting for the next leader."""
-        self._connections.check_loop()
-        self._is_closed = True
-        if self._watch is not None:
-            await self._watch.close()
-
-    async def _wait_for_change(self, watch: AsyncWatch) -> bool:
-        """Wait for a change among the candidates. Return False if the watch was closed."""
-        try:
-            event = await watch.next()
-        except Compacted:
-            self._watch = None
-            return True
-        while watch.next_nowait() is not None:
-            pass  # one read of the leader covers all buffered events
-        return event is not None

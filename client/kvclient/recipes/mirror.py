@@ -21,7 +21,7 @@ from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
 from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
-from kvclient.recipes._informer import Entries, Informer, to_name
+from kvclient.recipes.informer import Entries, Informer, to_name
 
 CHECK_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.005

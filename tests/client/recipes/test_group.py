@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, FailedPrecondition, LeaseLost, NotFound
+from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, LeaseLost, NotFound
 
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S, block_until, until
@@ -24,9 +24,6 @@ def test_members_are_listed_and_watched(endpoint) -> None:
         assert [len(next(changes)) for _ in range(4)] == [1, 2, 1, 0]
         changes.close()
         assert list(changes) == []
-        client.put("app/web/data", "1")
-        with pytest.raises(FailedPrecondition, match="app/web/data"):
-            group.members()
 
 
 def test_nested_group_is_separate(endpoint) -> None:
@@ -118,3 +115,24 @@ def test_shell_commands(cli) -> None:
         client.group("web").join("data", member_id="b"),
     ):
         assert cli.ok("group", "list", "web") == b"b\tdata\n"
+
+
+@pytest.mark.parametrize(("value", "ttl"), [("1", None), ("1O", None), ("1O", 600), (b"\xff", 600)])
+async def test_bad_entry_is_reported_and_the_others_are_listed(endpoint, caplog, value, ttl) -> None:
+    async with AsyncClient(endpoint) as client:
+        group = client.namespace("", values=JSON).group("web", ttl=600)
+        async with group.join(1, member_id="a"), group.join(2, member_id="b"):
+            assert await anext(changes := group.watch()) == await group.wait_for(2) == await group.wait_for(2)
+            await client.put("web/b", value, ttl=ttl)
+            assert await group.members() == await group.members() == {"a": 1}
+            assert caplog.text.count("web/b") == 1
+            assert await anext(changes) == await group.wait_for(1) == {"a": 1}
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_member_repairs_its_edited_key(virtual_cluster) -> None:
+    client = virtual_cluster.client()
+    async with client.group("web", ttl=3).join("mine", member_id="a") as member:
+        await client.put("web/a", "edited")
+        assert not await member.wait_until_lost(timeout=2)
+        assert await client.group("web").members() == {"a": b"mine"}

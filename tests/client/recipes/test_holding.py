@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kvclient import KvError, LeaseLost, NotFound
+from kvclient import ClientClosed, KvError, LeaseLost, NotFound
 from kvclient.errors import PlanConflict
 from kvclient.types import KeyValue
 
@@ -66,6 +66,7 @@ class Worker:
     held: Any = None  # the lock, permit or other holder, while the worker relies on it
     lease_id: int = 0  # with which it began to hold
     was_lost: bool = False
+    shares_a_loss: bool = False  # whether it began while another block of its holder was open and lost
 
     @property
     def is_twin(self) -> bool:
@@ -153,6 +154,8 @@ class History:
         if is_shared:
             self.shared[kind, is_blocking, style] = holder
         worker = Worker(kind, holder, rng.choice([style, "with"]))
+        if kind in ("lease", "member") and any(other.held is holder for other in self.workers):
+            worker.shares_a_loss = not holder.is_held
         worker.task = asyncio.create_task(worker.run(rng.choice([None, None, 0, 1])))
         self.workers.append(worker)
         await asyncio.sleep(0)
@@ -256,7 +259,7 @@ class History:
         return self.fault_at > since - RECOVERY_S
 
     def may_lose(self, worker: Worker) -> bool:
-        if worker.is_twin or self.had_fault(worker.started_at):
+        if worker.is_twin or worker.shares_a_loss or self.had_fault(worker.started_at):
             return True
         if worker.lease_id and worker.kind != "member":
             return worker.lease_id in self.deposed
@@ -273,6 +276,7 @@ class History:
         wrong: dict[object, float] = {}  # what is amiss, and for how long it may be
 
         for worker, lease in beliefs.items():
+            assert worker.kind != "lease" or lease in (0, worker.lease_id), f"{worker} went on with another lease"
             if lease and lease == worker.belief():
                 kv = holding.get(lease)
                 is_right = lease in leases if worker.kind == "lease" else kv is not None
@@ -395,3 +399,47 @@ async def test_shared_holder_has_one_lease_until_its_last_block_ends(virtual_clu
         worker.leave.set()
         await task
     assert await client.list_leases() == ()
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["waiting", "cancelled"])
+@pytest.mark.parametrize("kind", ["lock", "semaphore", "reader", "leader"])
+async def test_waiter_leaves_the_queue_whenever_its_client_is_closed(virtual_cluster, kind, is_cancelled):
+    operator = virtual_cluster.client()
+    async with operator.lock("x", 600) as lock:
+        for passes in range(1, 120, 7):
+            client = virtual_cluster.client()
+            waiter = asyncio.create_task(holders.create(client, kind, "x", 600, is_blocking=False).acquire())
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            if is_cancelled:
+                waiter.cancel()
+            await client.close()
+            with pytest.raises(asyncio.CancelledError if is_cancelled else ClientClosed):
+                await waiter
+            await asyncio.sleep(0.1)
+            assert await operator.list_leases() == (lock.lease_id,)
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
+async def test_long_block_stays_lost_beside_short_ones(virtual_cluster, is_blocking):
+    lease = holders.create(virtual_cluster.client(), "lease", "", TTL_S, is_blocking=is_blocking)
+    long = Worker("lease", lease, "with")
+    task = asyncio.create_task(long.run(None))
+    await until(long.belief)
+
+    async def short(_lease: Any) -> None:
+        assert not long.belief()
+
+    asyncio.get_running_loop().block(2 * TTL_S)
+    for _ in range(3):
+        with suppress(LeaseLost):
+            await run_block(lease, short)
+    assert not long.belief()
+    long.leave.set()
+    with pytest.raises(LeaseLost):
+        await task
+    await run_block(lease, short)

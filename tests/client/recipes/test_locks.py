@@ -6,7 +6,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import AsyncClient, Client, LeaseLost, NotAcquired
+from kvclient import AsyncClient, Client, ClientClosed, LeaseLost, NotAcquired
 from kvclient._connection.manager import ConnectionManager
 
 from tests.waiting import WAIT_S, block_until
@@ -198,3 +198,54 @@ def test_threads_share_one_lock_object(client):
     with ThreadPoolExecutor(4) as pool:
         assert len(set(pool.map(increment, range(8)))) == 8
     assert (client.get("n").value, client.list_leases()) == (b"8", ())
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+async def test_observer_reports_the_latest_leader_after_an_outage(virtual_cluster):
+    election = virtual_cluster.client(timeout=5).election("scheduler", ttl=600)
+    leaders = election.observe()
+    assert await anext(leaders) is None
+    async with election.campaign("ada"):
+        assert (await anext(leaders)).value == b"ada"
+    await election.campaign("grace")
+    await virtual_cluster.kill(1)
+    reading = asyncio.create_task(anext(leaders))
+    await asyncio.sleep(12)
+    await virtual_cluster.restart(1)
+    assert (await reading).value == b"grace"
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_overwritten_key_blocks_others_until_its_lease_ends(virtual_cluster):
+    client = virtual_cluster.client()
+    leadership = await client.election("door", ttl=600).campaign("ada")
+    waiter = asyncio.create_task(client.lock("door").acquire(timeout=WAIT_S))
+    await asyncio.sleep(0.5)
+    await client.put(leadership.key, "edited")
+    assert not await client.lock("door").acquire(timeout=1.5)
+    assert not waiter.done()
+    with pytest.raises(LeaseLost):
+        await leadership.proclaim("still here")
+    await leadership.release()
+    assert await waiter
+
+
+@pytest.mark.slow
+def test_close_ends_the_waits_of_other_threads(client, endpoint):
+    with client.lock("door", ttl=600), ThreadPoolExecutor(10) as pool, Client(endpoint, timeout=WAIT_S) as standby:
+        shared, leaders = standby.lock("door", 600), standby.election("door").observe()
+        next(leaders)
+        waits = [
+            pool.submit(next, leaders),
+            pool.submit(next, standby.watch("k")),
+            pool.submit(standby.group("web").wait_for, 1),
+            pool.submit(standby.mirror("").wait_for, 2**62),
+            pool.submit(shared.acquire),
+            pool.submit(shared.acquire),
+            pool.submit(standby.election("door", 600).campaign, "me"),
+        ]
+        block_until(lambda: queue_length(client, "door") == 3)
+        standby.close()
+        assert [type(wait.exception(WAIT_S)) for wait in waits] == [ClientClosed] * len(waits)
+        block_until(lambda: queue_length(client, "door") == 1)

@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import AsyncClient, Client, FailedPrecondition, LeaseLost
+from kvclient import AsyncClient, Client, LeaseLost
 
 from tests.waiting import WAIT_S, block_until
 
@@ -54,8 +54,7 @@ def test_permits_can_be_taken_and_returned_one_by_one(client) -> None:
     with pytest.raises(ValueError, match="limit"):
         client.semaphore("s", 0)
     client.put("s/data", "")
-    with pytest.raises(FailedPrecondition, match="s/data"):
-        semaphore.acquire()
+    assert semaphore.acquire()
 
 
 async def test_lost_permit_cancels_its_block_and_admits_the_next(endpoint) -> None:

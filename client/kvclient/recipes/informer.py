@@ -6,9 +6,9 @@ It is named after its counterpart in Kubernetes.
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from copy import copy
-from typing import Final, Generic
+from typing import Any, Final, Generic, TypeVar
 
 from kvclient._connection import calls
 from kvclient._connection.context import remaining_s
@@ -19,12 +19,15 @@ from kvclient.errors import ClientClosed, KvError, PermissionDenied, Unauthentic
 from kvclient.model.keys import Text, prefix_range
 from kvclient.model.results import KeyValue, V
 
+T = TypeVar("T")
+
 logger = logging.getLogger(__name__)
 
 _RETRY_DELAY_RANGE_S: Final = (0.1, 1.0)  # random, so that many processes do not all list at once
 
 
 def to_name(key: Text) -> str:
+    """Convert a key to text without loss."""
     return key.decode("utf-8", "surrogateescape") if isinstance(key, bytes) else key
 
 
@@ -145,3 +148,31 @@ class Informer(Generic[V]):
         self._connections.check_loop()
         self.is_closed = True
         await self.watch.close()
+
+
+class AsyncObserver(AsyncIterator[T], Generic[T]):
+    """The asyncio version of `Observer`."""
+
+    def __init__(self, informer: Informer[Any], view: Callable[[list[KeyValue[Any]]], T], *, leader_only: bool) -> None:
+        self._informer = informer
+        self._view = view
+        self._leader_only = leader_only
+        self._reported: list[tuple[bytes, int]] | None = None
+
+    async def __anext__(self) -> T:
+        informer = self._informer
+        while await informer.advance(coalesce=self._leader_only):
+            kvs = informer.entries.by_arrival()[: 1 if self._leader_only else None]
+            versions = [(kv.key, kv.mod_revision) for kv in kvs]
+            if versions == self._reported:
+                continue
+            if self._leader_only and informer.watch.revision > informer.listed_revision:
+                await informer.watch.close()  # list again, so that a slow consumer is not sent to a former leader
+                continue
+            self._reported = versions
+            return self._view(kvs)
+        raise StopAsyncIteration
+
+    async def close(self) -> None:
+        """End the iteration, also for a thread or task that is waiting for a change."""
+        await self._informer.close()

@@ -1,0 +1,108 @@
+"""A service whose copies share their settings, find each other and elect a leader. Each prints what it knows.
+
+    kv-cluster up
+    python examples/service.py a 10.0.0.1:8080 &
+    python examples/service.py b 10.0.0.2:8080 &
+    kv-client put shop/config/limit 10
+    kv-client put shop/config/limit 1O    # a typo: the limit stays 10
+    kill %1                               # b takes over
+
+Only the campaign needs a loop that retries. The mirror, the membership and the observers continue by themselves after
+an outage, a compaction or a restore.
+"""
+
+import argparse
+import asyncio
+import signal
+from contextlib import suppress
+from typing import Any
+
+from kvclient import AsyncClient, ClientClosed, KvError, UndecodableValue
+
+DEFAULT_LIMIT = 7
+TTL_S = 5
+
+
+class Service:
+    """One copy. `peers` has the address of every copy by its name, and `leader` is one of those names."""
+
+    def __init__(self, client: AsyncClient[Any], name: str, address: str) -> None:
+        self.name, self.address = name, address
+        self.peers: dict[str, str] = {}
+        self.leader: str | None = None
+        self.is_leading = False
+        shop = client.namespace("shop/", values="json")
+        self._config = shop.mirror("config/")
+        self._group = shop.group("copies", TTL_S)
+        self._election = shop.election("leader", TTL_S)
+
+    @property
+    def limit(self) -> Any:
+        try:
+            return self._config.get("limit", DEFAULT_LIMIT)
+        except UndecodableValue:  # this copy started after a typo, and has seen no good value
+            return DEFAULT_LIMIT
+
+    async def run(self) -> None:
+        """Run until cancelled. Raise `LeaseLost` if a newer copy takes this one's name."""
+        async with (
+            self._config,
+            self._group.join(self.address, member_id=self.name) as member,
+            asyncio.TaskGroup() as group,
+        ):
+            jobs = self._follow_peers(), self._follow_leader(), self._campaign(), self._report()
+            tasks = [group.create_task(job) for job in jobs]
+            await member.wait_until_lost()
+            for task in tasks:
+                task.cancel()
+
+    async def _follow_peers(self) -> None:
+        async for peers in self._group.watch():
+            self.peers = peers
+
+    async def _follow_leader(self) -> None:
+        async for leader in self._election.observe():
+            self.leader = None if leader is None else leader.value
+
+    async def _campaign(self) -> None:
+        while True:
+            try:
+                async with self._election.campaign(self.name):
+                    await self._lead()
+            except ClientClosed:
+                raise
+            except KvError as error:
+                print(f"{self.name}: campaigning again after: {error}", flush=True)
+                await asyncio.sleep(1)
+
+    async def _lead(self) -> None:
+        """Do the work that only one copy may do. It is cancelled when the leadership is lost."""
+        self.is_leading = True
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.is_leading = False
+
+    async def _report(self) -> None:
+        previous = ""
+        while True:
+            state = f"{self.name}: limit {self.limit}, leader {self.leader}, copies {self.peers}"
+            if state != previous:
+                print(state, flush=True)
+            previous = state
+            await asyncio.sleep(0.5)
+
+
+async def main(name: str, address: str) -> None:
+    async with AsyncClient() as client:
+        running = asyncio.create_task(Service(client, name, address).run())
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
+        with suppress(asyncio.CancelledError):
+            await running
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("name")
+    parser.add_argument("address")
+    asyncio.run(main(**vars(parser.parse_args())))

@@ -3,7 +3,9 @@
 A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. That is the field number of
 `RangeResponse.kvs`, `Event.kv` and `PutResponse.prev_kv`, and protobuf parsers merge concatenated messages, so a
 response is built by joining records. Records are encoded by hand to put the value last, where Python and SQL can slice
-it off without parsing. See https://protobuf.dev/programming-guides/encoding/.
+it off without parsing. protobuf would put the lease last, and does not promise the same bytes in every release, which
+the state hash needs. It also made applying a put about 9 % slower.
+See https://protobuf.dev/programming-guides/encoding/.
 """
 
 from functools import lru_cache
@@ -54,6 +56,7 @@ def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
 
 def encode_txn_response(revision: int, puts: int, *, succeeded: bool) -> bytes:
     """Encode the `TxnResponse` of a branch that consists of `puts` puts without `prev_kv`."""
+    # With protobuf, applying a transaction took 12 % more CPU time for one put, and 5 % more for ten.
     number = varint(revision)
     header = b"\x0a%c\x18%b" % (len(number) + 1, number)  # header { revision }
     put = b"\x1a%c\x12%c%b" % (len(header) + 2, len(header), header)  # responses { response_put { header } }

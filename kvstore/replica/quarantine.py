@@ -42,7 +42,7 @@ class Quarantine:
         self._membership = membership
         self._is_alarm_decided = False
         self._reports = [StateQuarantined(reason, alarm_decided=False)]
-        writes.submit_without_deduplication(alarm)
+        self._alarm_write = writes.submit_without_deduplication(alarm)
 
     def next_deadline(self) -> float:
         """Return when there is something to report or to forward again."""
@@ -90,8 +90,9 @@ class Quarantine:
 
     def on_leadership_changed(self, change: LeadershipChanged, _now: float) -> None:
         """Propose the alarm to a new leader too. It has no session, so nothing else would send it again."""
-        if change.leader is not None and not self._is_alarm_decided:
-            self._writes.submit_without_deduplication(self._alarm)
+        has_left_queue = self._alarm_write.attempts > 0
+        if change.leader is not None and has_left_queue and not self._is_alarm_decided:
+            self._alarm_write = self._writes.submit_without_deduplication(self._alarm)
 
     def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
         """Ignore a peer's state. A matching hash must not end the alarm, because a corrupt page does not change it."""

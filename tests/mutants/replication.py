@@ -234,8 +234,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "leaves the CORRUPT alarm with the former leader",
-        Edit(Quarantine.on_leadership_changed, "self._writes.submit_without_deduplication(self._alarm)", "pass"),
+        Edit(Quarantine.on_leadership_changed, "self._alarm_write.attempts > 0", "False"),
         test="tests/replica/test_quarantine.py::test_alarm_that_is_lost_with_the_leader_goes_to_the_next_one",
+    ),
+    Mutant(
+        "queues the CORRUPT alarm again although it has not been sent",
+        Edit(Quarantine.on_leadership_changed, "self._alarm_write.attempts > 0", "True"),
+        test="tests/replica/test_quarantine.py::test_alarm_that_waits_for_a_leader_is_proposed_once",
     ),
     Mutant(
         "drops the entry that overflows a batch",

@@ -6,7 +6,7 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
 
 from kvstore.replica.steps import CheckpointState, Respond
 from kvstore.state.errors import StateCorrupt
-from tests.replica.cluster import Cluster, put
+from tests.replica.cluster import Cluster, proposed_batches, put
 
 
 @pytest.mark.slow
@@ -49,3 +49,14 @@ def test_alarm_that_is_lost_with_the_leader_goes_to_the_next_one(cluster: Cluste
     cluster.isolate(leader.node_id)
     victim.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: any(report.alarm_decided for report in victim.quarantine_reports))
+
+
+def test_alarm_that_waits_for_a_leader_is_proposed_once(cluster: Cluster) -> None:
+    _, victim, _ = cluster.elect_and_put_via_each_member()
+    cluster.isolate(victim.node_id)
+    cluster.run_until(lambda: victim.replica.leader is None)
+    victim.replica.quarantine(StateCorrupt("injected"))
+    cluster.heal()
+    cluster.run_until(lambda: any(report.alarm_decided for report in victim.quarantine_reports))
+    cluster.run(0.5)
+    assert sum(entry.HasField("alarm") for batch in proposed_batches(cluster) for entry in batch.entries) == 1

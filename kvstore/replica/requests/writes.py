@@ -120,9 +120,10 @@ class WritePipeline:
         while self._unnumbered and self._try_to_number(next(iter(self._unnumbered))):
             self._unnumbered.popitem(last=False)
 
-    def submit_without_deduplication(self, entry: Entry) -> None:
+    def submit_without_deduplication(self, entry: Entry) -> Write:
         """Queue an internal entry without a session. It may be lost or applied twice."""
-        self.queue.add(Write(entry))
+        self.queue.add(write := Write(entry))
+        return write
 
     # Clients' sessions
 

@@ -14,7 +14,7 @@ from kvstore.state.reader import StoreReader
 class DiskAlarmProposer:
     """Uses `submit` to raise the alarm while no quorum of live voters has room, and to end it once one has."""
 
-    def __init__(self, paxos: Paxos, store: StoreReader, *, submit: Callable[[Entry], None]) -> None:
+    def __init__(self, paxos: Paxos, store: StoreReader, *, submit: Callable[[Entry], object]) -> None:
         self._paxos = paxos
         self._store = store
         self._submit = submit

@@ -53,7 +53,7 @@ class Maintainer:
         quota: Quota,
         log_queue: LogQueue,
         corruption_check: CorruptionCheck,
-        submit: Callable[[Entry], None],
+        submit: Callable[[Entry], object],
         time_ms: Callable[[], int | None],
         replay_end: int,
     ) -> None:

@@ -27,7 +27,7 @@ fitter, by health and then by priority (`leadership/handover.py`):
 
 - at once, if this node is stopping, being removed, corrupt, or about to pause for a copy of its state;
 - after a wait, and only to a caught-up voter that a working quorum can elect, if this node's disk is stalled, slow or
-  nearly full, its links are slow, it gets nothing decided, or its priority is lower.
+  nearly full, it gets nothing decided, or its priority is lower.
 
 `VERDICTS` in `leadership/health.py` lists these impairments.
 """

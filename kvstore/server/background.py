@@ -17,6 +17,7 @@ from kvstore.server.config import Address, ServerConfig
 from kvstore.server.disk_space import report_low_space
 from kvstore.server.row_publisher import RowPublisher
 from kvstore.server.running import RunningNode
+from kvstore.server.slow_links import warn_of_slow_links
 from kvstore.server.storage import Storage
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.supervisor import Work
@@ -49,6 +50,7 @@ def background_tasks(
         # An operator may have left a new root password in the data directory while the node was stopped.
         "root password": apply_root_password_reset(config.data_dir, node, audit),
         "reachability": warn_while_unreachable(config, transport),
+        "slow links": warn_of_slow_links(node.replica, config.election_timeout_ms / 1000),
     }
 
 

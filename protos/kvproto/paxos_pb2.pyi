@@ -191,20 +191,22 @@ class HeartbeatReply(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ..., is_syncing: bool = ...) -> None: ...
 
 class MemberState(_message.Message):
-    __slots__ = ("durable_epoch", "version", "priority", "lacks_healthy_quorum", "finalizes_upgrades", "impairments")
+    __slots__ = ("durable_epoch", "version", "priority", "lacks_healthy_quorum", "finalizes_upgrades", "impairments", "sync_ms")
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     LACKS_HEALTHY_QUORUM_FIELD_NUMBER: _ClassVar[int]
     FINALIZES_UPGRADES_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENTS_FIELD_NUMBER: _ClassVar[int]
+    SYNC_MS_FIELD_NUMBER: _ClassVar[int]
     durable_epoch: int
     version: int
     priority: int
     lacks_healthy_quorum: bool
     finalizes_upgrades: bool
     impairments: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ..., impairments: _Optional[_Iterable[int]] = ...) -> None: ...
+    sync_ms: int
+    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ..., impairments: _Optional[_Iterable[int]] = ..., sync_ms: _Optional[int] = ...) -> None: ...
 
 class Receiving(_message.Message):
     __slots__ = ()

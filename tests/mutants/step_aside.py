@@ -40,6 +40,11 @@ MUTANTS: Final = (
         test=f"{_SCENARIOS}::test_leader_with_a_slow_disk_hands_over",
     ),
     Mutant(
+        "hands over to a disk that is nearly as slow",
+        Edit(Handover.run, "if _is_faster_or_preferred(voter, progress)", "if True"),
+        test=f"{_SCENARIOS}::test_leader_stays_if_the_other_disks_are_nearly_as_slow",
+    ),
+    Mutant(
         "hands over without backing off",
         Edit(Handover.run, "2 * self._backoff", "self._backoff"),
         test=f"{_SCENARIOS}::test_handovers_slow_down_if_every_leader_is_stuck",
@@ -154,21 +159,21 @@ MUTANTS: Final = (
         ),
         test="tests/outages/test_findings.py::test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherited_change",
     ),
-    # Slow links
     Mutant(
-        "keeps leading with slow links",
-        Edit(Health.run, "self._check_links(progress, now)", "pass"),
-        test=f"{_LINKS}::test_leader_with_slow_links_hands_over_until_they_are_fast_again",
+        "takes a routine checkpoint on equally slow disks for a stall",
+        Edit(Health.check_disk, " + self._routine_wait_s()", ""),
+        test=f"{_STALLS}::test_checkpoint_on_equally_slow_disks_is_a_stall_only_once_it_is_overdue",
     ),
+    Mutant(
+        "excuses a stall by the slowest disk",
+        Edit(Health._routine_wait_s, "sync_ms = min(", "sync_ms = max("),
+        test=f"{_STALLS}::test_disk_that_alone_is_slow_gets_no_more_time_for_a_checkpoint",
+    ),
+    # Slow links
     Mutant(
         "hands over to a preferred voter with slow links",
         Edit(handover._keeps_up, "is_prompt and ", ""),
-        test=f"{_LINKS}::test_leader_with_slow_links_hands_over_until_they_are_fast_again",
-    ),
-    Mutant(
-        "trusts its links again as soon as another node leads",
-        Edit(Health._check_links, "Impairment.SLOW_LINKS in self._reasons and", "False and"),
-        test=f"{_LINKS}::test_handovers_end_if_all_links_are_slow",
+        test=f"{_LINKS}::test_preferred_voter_does_not_take_the_leadership_back_while_its_links_are_slow",
     ),
     Mutant(
         "keeps its waiters although it has fallen behind",

@@ -17,13 +17,14 @@ from queue import SimpleQueue
 
 import click
 
+from tests.outages.control import compare_seed
 from tests.outages.run import Outcome, run_seed
 
 _MEMORY_FILE_SYSTEM = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 _SEED_CPU_S_MAX = 120
 
 
-def _run_in_child(seed: int, is_verbose: bool) -> Outcome:
+def _run_in_child(seed: int, has_control: bool, is_verbose: bool) -> Outcome:
     def give_up(*_: object) -> None:
         raise KeyboardInterrupt(f"the run has taken {_SEED_CPU_S_MAX} s of processor time")
 
@@ -31,7 +32,7 @@ def _run_in_child(seed: int, is_verbose: bool) -> Outcome:
     signal.setitimer(signal.ITIMER_PROF, _SEED_CPU_S_MAX, 1)
     with tempfile.TemporaryDirectory(prefix="outages-", dir=_MEMORY_FILE_SYSTEM) as directory:
         try:
-            return run_seed(seed, Path(directory), is_verbose=is_verbose)
+            return (compare_seed if has_control else run_seed)(seed, Path(directory), is_verbose=is_verbose)
         except BaseException:
             return Outcome(seed, "exception", traceback.format_exc())
         finally:
@@ -44,9 +45,17 @@ def _run_in_child(seed: int, is_verbose: bool) -> Outcome:
 @click.option("--seeds", "count", default=100, show_default=True, help="The number of seeds in the range.")
 @click.option("--minutes", type=float, help="Run seeds of the range for this long, instead of --seeds.")
 @click.option("--jobs", default=1, show_default=True, help="The number of processes.")
+@click.option("--control", is_flag=True, help="Pick trouble that no leader escapes, and compare with no handovers.")
 @click.option("--verbose", is_flag=True, help="Print every line of each history, also if the seed passes.")
 def main(
-    seeds: tuple[int, ...], *, first: int | None, count: int, minutes: float | None, jobs: int, verbose: bool
+    seeds: tuple[int, ...],
+    *,
+    first: int | None,
+    count: int,
+    minutes: float | None,
+    jobs: int,
+    control: bool,
+    verbose: bool,
 ) -> None:
     """Run SEEDS, or a range of seeds, and print the history of each that fails."""
     first = random.randrange(10**6, 10**9) if first is None else first
@@ -61,7 +70,7 @@ def main(
         started = ended = 0
         while True:
             while started - ended < jobs and time.monotonic() < deadline and (seed := next(numbers, None)) is not None:
-                pool.apply_async(_run_in_child, (seed, verbose), callback=outcomes.put)
+                pool.apply_async(_run_in_child, (seed, control, verbose), callback=outcomes.put)
                 started += 1
             if started == ended:
                 break

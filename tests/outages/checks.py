@@ -15,7 +15,7 @@ PROGRESS_S: Final = 5.0
 LOCK_EXTRA_S: Final = 2 * LOCK_TTL_S + 6
 """A contender may wait for two leases that were not revoked, and for eight writes in a row on a slow quorum."""
 LINK_QUEUE_S: Final = 4.0
-"""A leader's handover must cross its slow link too, behind the Accepts that the followers are still receiving."""
+"""What was sent on a slow link must cross it before anything that follows, such as a leader's handover."""
 BACKUP_S: Final = 20.0
 JOIN_S: Final = 30.0
 RECOVERY_S: Final = 30.0

@@ -136,14 +136,21 @@ async def cut_off_repeatedly(target: Target) -> None:
 
 async def delay_links(target: Target) -> None:
     delay_s = target.rng.choice((0.2, 0.6, 2))
-    slowed = target.network.slowed(target.cluster.links(target.node_id), delay_s=delay_s)
-    await target.keep(f"its peer links take {delay_s} s each way", slowed)
+    await _slow_links(target, f"take {delay_s} s each way", spares_leader=delay_s > 0.2, delay_s=delay_s)
 
 
 async def narrow_links(target: Target) -> None:
-    bytes_per_s = target.rng.choice((20_000, 200_000))
-    slowed = target.network.slowed(target.cluster.links(target.node_id), bytes_per_s=bytes_per_s)
-    await target.keep(f"its peer links carry {bytes_per_s} bytes a second", slowed)
+    rate = target.rng.choice((20_000, 200_000))
+    await _slow_links(target, f"carry {rate} bytes a second", spares_leader=rate < 200_000, bytes_per_s=rate)
+
+
+async def _slow_links(target: Target, text: str, *, spares_leader: bool, **slowdown: float) -> None:
+    """Links too slow for the workload must spare a leader, because it stays until an operator moves it."""
+    target.say(f"its peer links {text}{', except while it leads' if spares_leader else ''}")
+    while True:
+        is_spared = spares_leader and target.world.leader == target.node_id
+        with target.network.slowed([] if is_spared else target.cluster.links(target.node_id), **slowdown):
+            await asyncio.sleep(0.1)
 
 
 # Damage to the files of a node that is down. It must repair itself, except that a lost disk needs `--replace`.

@@ -44,7 +44,7 @@ async def _run(seed: int, directory: Path, *, is_verbose: bool) -> Outcome:
     history, check = History(), None
     world = World(seed, directory, history)
     history.add(str(world.settings))
-    with world.settings.sped_up(), _logging_to(history), suppress(NodeFailed):
+    with world.settings.sped_up(), logging_to(history), suppress(NodeFailed):
         async with world.cluster:
             try:
                 await _search(world)
@@ -231,7 +231,7 @@ async def _find_problem(world: World, node_id: int) -> object:
 
 
 @contextmanager
-def _logging_to(history: History) -> Iterator[None]:
+def logging_to(history: History) -> Iterator[None]:
     root = logging.getLogger()
     level = root.level
     root.setLevel(logging.INFO)

@@ -120,14 +120,21 @@ async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("links", [{"delay_s": 0.6}, {"bytes_per_s": _NARROW_BYTES_PER_S}], ids=["slow", "narrow"])
-async def test_leader_whose_own_links_are_slow_gives_way(links: dict[str, float], tmp_path: Path) -> None:
+@pytest.mark.parametrize("links", [{"delay_s": 0.3}, {"bytes_per_s": 200_000}], ids=["slow", "narrow"])
+async def test_leader_whose_own_links_are_slow_advises_a_move_that_helps(
+    links: dict[str, float], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with FaultyCluster(tmp_path) as cluster:
-        slow, follower = cluster.leader, cluster.node(cluster.followers[0])
-        client = cluster.client(cluster.followers[0], exactly_once=False, timeout=10)
-        with cluster.network.slowed(cluster.links(slow), **links):
-            async with asyncio.timeout(10):
-                while follower.status().leader in (slow, None):
-                    await asyncio.gather(*(client.put("key", bytes(10_000)) for _ in range(4)))
-            async with asyncio.timeout(1):
-                await client.put("key", "value")
+        slow, follower = cluster.leader, cluster.followers[0]
+        client = cluster.client(follower, exactly_once=False, timeout=10)
+        writer = cluster.client(slow, exactly_once=False)
+        with cluster.network.slowed(cluster.links(slow), delay_s=0.3):  # a sudden delay would depose the leader
+            await asyncio.sleep(5)
+            assert "move-leader" not in caplog.text
+            with cluster.network.slowed(cluster.links(slow), **links):
+                for _ in range(6):
+                    await writer.put("key", bytes(300_000))
+                assert (cluster.leader, caplog.text.count("move-leader")) == (slow, 1)
+                await writer.maintenance.move_leader(follower)
+                async with asyncio.timeout(1):
+                    await client.put("key", "value")

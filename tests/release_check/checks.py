@@ -117,3 +117,4 @@ def _commands(budget_s: float) -> Iterator[Job]:
     yield search("simulator", "membership", _KV_SIM, "check --from {seed} --seeds 10 --profile membership --nodes 4,5")
     yield search("simulator", "connectivity", _KV_SIM, "connectivity --reduced --seed {seed}")
     yield search("outages", "seeds", _PYTHON, "-m tests.outages --from {seed} --seeds 8")
+    yield search("outages", "control", _PYTHON, "-m tests.outages --control --from {seed} --seeds 12")

@@ -11,7 +11,6 @@ from kvclient._connection.calls import TXN_METHOD, Call
 from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks.load.channel import Channel
-from kvstore.replica.leadership.member_state import Impairment
 from tests.tcp_proxy import TcpProxy
 from tests.virtual.distant import DistantCluster
 from tests.waiting import until
@@ -32,9 +31,6 @@ FIRST_READS = {"get": lambda client: client.get("key"), "members": lambda client
 @pytest.mark.parametrize("needs_login", [False, True])
 async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_path, needs_login):
     async with DistantCluster(tmp_path, round_trip_s=1.4) as cluster:
-        # With round trips above the election timeout, each voter first leads once, in case its own links are faster.
-        await until(lambda: all(Impairment.SLOW_LINKS in cluster.node(i).health.impairments for i in cluster.node_ids))
-        await cluster.settled()
         login = {"user": "root", "password": "secret"} if needs_login else {}
         if needs_login:
             auth = cluster.client(exactly_once=False).auth

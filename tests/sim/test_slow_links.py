@@ -7,7 +7,6 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos import Heartbeat, Promise, Transfer
 from kvstore.replica.leadership.health import Serves
-from kvstore.replica.leadership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.events import LeadershipChanged, MessageDelivered, MessageSent
@@ -61,13 +60,8 @@ class Cluster:
     def links_from(self, node: int) -> list[tuple[int, int]]:
         return [(node, other) for other in self.world.machine_ids if other != node]
 
-    def prevent_handover(self) -> None:
-        for follower in (self.fast, self.slow):
-            self.world.machines[follower].replica.health.set_impairment(Impairment.SLOW_DISK, "it is no fitter")
-
     def stretch_timeouts(self) -> None:
         """Raise the leader's round trip to four election timeouts, so gradually that it stays the leader."""
-        self.prevent_handover()
         for step in range(1, 21):
             self.delay(self.leader, step / 10)
             self.world.run_for(0.5)
@@ -152,8 +146,6 @@ def test_follower_that_cannot_keep_up_gets_heartbeats_and_then_catches_up() -> N
 def test_leader_with_a_slow_uplink_stays_and_sends_each_value_once(through: str, puts: int, value_bytes: int) -> None:
     cluster = Cluster.start(batch_requests_max=1)
     world, size_bytes = cluster.world, 2 * puts * value_bytes
-    if value_bytes > MB:  # each holds up the heartbeats for longer than an election timeout
-        cluster.prevent_handover()
     bottleneck = world.limit_bandwidth(cluster.links_from(cluster.leader), bytes_per_s=MB, queue_s=0.4)
     changes = collect_events(world, LeadershipChanged)
     cluster.finish(
@@ -235,13 +227,13 @@ def test_slow_link_does_not_delay_a_later_election(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("priorities", [(1, 1, 1), (2, 1, 1)], ids=str)
-def test_leader_with_slow_links_hands_over_until_they_are_fast_again(priorities: tuple[int, ...]) -> None:
-    cluster = Cluster.start(leader_priorities=priorities)
+def test_preferred_voter_does_not_take_the_leadership_back_while_its_links_are_slow() -> None:
+    cluster = Cluster.start(leader_priorities=(2, 1, 1))
     world = cluster.world
     world.run_for(4)  # for the priorities to take effect
     slow = wait_for_election(world)
     cluster.delay(slow, 0.6)
+    world.machines[slow].run_on_replica(lambda replica, now: replica.transfer_leadership(now))
     assert world.run_until(lambda: world.leader() not in (None, slow), within_s=6)
     successor = wait_for_election(world)
     changes = collect_events(world, LeadershipChanged)
@@ -251,7 +243,7 @@ def test_leader_with_slow_links_hands_over_until_they_are_fast_again(priorities:
 
     world.network.clear_fault(DELAY_FAULT_ID)
     world.run_for(10)
-    assert world.leader() == (slow if priorities[0] == 2 else successor)
+    assert world.leader() == slow
 
 
 @pytest.mark.slow
@@ -267,26 +259,14 @@ def test_leadership_settles_if_the_preferred_voter_is_nearly_too_slow(delay_s: f
     assert not changes
 
 
-def test_leader_with_a_narrow_uplink_hands_over() -> None:
-    cluster = Cluster.start()
-    world = cluster.world
-    world.limit_bandwidth(cluster.links_from(cluster.leader), bytes_per_s=20_000, queue_s=5)
-    for _ in range(40):
-        cluster.put(cluster.fast, 4_000)
-        world.run_for(0.25)
-    assert world.leader() in (cluster.fast, cluster.slow)
-    cluster.finish([cluster.put(cluster.fast, 1)], within_s=0.1)
-
-
 @pytest.mark.slow
-def test_handovers_end_if_all_links_are_slow() -> None:
+def test_leader_stays_if_all_links_are_slow() -> None:
     cluster = Cluster.start()
     world = cluster.world
     for node in world.machine_ids:
         cluster.delay(node, 0.6)
-    world.run_for(40)
     changes = collect_events(world, LeadershipChanged)
-    world.run_for(60)
+    world.run_for(30)
     cluster.finish([cluster.put(cluster.fast, 1)], within_s=5)
     assert not changes
 

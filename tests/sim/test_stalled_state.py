@@ -139,6 +139,33 @@ def test_waiter_is_sent_away_and_blocks_nobody(role: str, trouble: str) -> None:
         assert call(world, stalled, LeaseKeepAliveRequest(ID=2)).TTL == 600
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("sync_s", [0.75, 2.0])
+def test_checkpoint_on_equally_slow_disks_is_a_stall_only_once_it_is_overdue(sync_s: float) -> None:
+    world = start_world(state_checkpoint_chance=0.0)
+    leader, follower = wait_for_election(world), any_follower(world)
+    for node in world.machine_ids:
+        slow_down(world, node, sync_s=sync_s)
+    keep_writing(world, leader, seconds=5 * sync_s)
+    for node in (follower, leader):
+        with stalled_state(world, node):
+            keep_writing(world, leader, seconds=3 * sync_s)
+            assert world.machines[node].replica.health.status.serves is Serves.EVERYTHING
+            assert world.leader() == leader
+    with stalled_state(world, leader):
+        assert world.run_until(lambda: world.leader() not in (None, leader), within_s=15 * sync_s)
+
+
+@pytest.mark.slow
+def test_disk_that_alone_is_slow_gets_no_more_time_for_a_checkpoint() -> None:
+    world = start_world(state_checkpoint_chance=0.0)
+    leader, slow = wait_for_election(world), world.machines[any_follower(world)]
+    slow_down(world, slow.id, sync_s=2.0)
+    keep_writing(world, leader, seconds=5.0)
+    with stalled_state(world, slow.id):
+        assert world.run_until(lambda: slow.replica.health.status.serves is Serves.WITHOUT_APPLYING, within_s=2.5)
+
+
 def test_stall_of_every_state_sends_nobody_away() -> None:
     world = start_world()
     leader = wait_for_election(world)

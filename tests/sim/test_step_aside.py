@@ -163,6 +163,18 @@ def test_leader_with_a_slow_disk_hands_over() -> None:
 
 
 @pytest.mark.slow
+def test_leader_stays_if_the_other_disks_are_nearly_as_slow() -> None:
+    world = start_world()
+    leader = wait_for_election(world)
+    before = ballot_round(world)
+    for node, machine in world.machines.items():
+        machine.disk.slowdowns[FAULT_ID] = (0.4 if node == leader else 0.17) / world.config.log_write_s
+    assert_writable(world, leader, count=60)
+    assert health(world, leader).impairments == (Impairment.SLOW_DISK,)
+    assert ballot_round(world) == before
+
+
+@pytest.mark.slow
 def test_nobody_steps_aside_if_all_disks_are_slow() -> None:
     world = start_world()
     wait_for_election(world)

@@ -20,11 +20,11 @@ from typing import Final
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress, MemberReport
 from kvstore.paxos.types import AcceptorId
-from kvstore.replica.leadership.health import VERDICTS, Fitness, is_joint_quorum, judge, live_verdicts
+from kvstore.replica.leadership.health import ROUTINE_SYNCS, VERDICTS, Fitness, is_joint_quorum, judge, live_verdicts
 from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
 CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
-_PROMPT_TIMEOUTS: Final = 0.75  # less than what makes a leader's links slow, or a successor could hand straight back
+_PROMPT_TIMEOUTS: Final = 0.75  # a successor's round trip must fit into an election timeout, with a margin
 _BACKOFF_MAX: Final = 64
 # Durations in election timeouts, which are multiplied by the backoff.
 _WAIT_TIMEOUTS: Final = 3
@@ -75,6 +75,8 @@ class Handover:
             self._could_lead_at = now
         is_retiring = verdict.fitness is Fitness.RETIRING
         fitter = [voter for voter in _live_voters(paxos, progress) if _rank(voter, progress) > own_rank]
+        if impairments == (Impairment.SLOW_DISK,):
+            fitter = [voter for voter in fitter if _is_faster_or_preferred(voter, progress)]
         if fitter and not is_retiring and not self._has_working_quorum(progress, now):
             fitter = []
         since = self._fitter_since = {voter: self._fitter_since.get(voter, now) for voter in fitter}
@@ -83,8 +85,7 @@ class Handover:
 
         first = min(since.values())
         is_urgent = is_retiring or now - max(first, self._could_lead_at) >= timeout_s / 2
-        # Not the adapted timeout, which a leader's slow links would stretch.
-        if not is_urgent and now - first < self.wait_timeouts * paxos.config.election_timeout_s:
+        if not is_urgent and now - first < self.wait_timeouts * timeout_s:
             return
         # A better voter whose first reply merely came a little later saves a second transfer.
         successor = _fittest([voter for voter in since if is_urgent or since[voter] < first + timeout_s], progress)
@@ -114,10 +115,18 @@ def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
     return min(verdict.fitness, Fitness.STALLED), 0
 
 
+def _is_faster_or_preferred(voter: AcceptorId, progress: ClusterProgress) -> bool:
+    """Return whether a voter has a much faster disk than the leader, or a higher priority.
+
+    Its health does not tell: of similar disks near the limit, now one counts as slow and now another.
+    """
+    own, other = (MemberState.decode(progress.reports[member].context) for member in (progress.leader, voter))
+    return ROUTINE_SYNCS * other.sync_ms < own.sync_ms or other.priority > own.priority
+
+
 def _keeps_up(report: MemberReport, progress: ClusterProgress) -> bool:
-    """Return whether a member has caught up and answers in time, which a leader with slow links cannot judge."""
-    is_leader_slow = Impairment.SLOW_LINKS in MemberState.decode(progress.reports[progress.leader].context).impairments
-    is_prompt = is_leader_slow or report.round_trip_s <= _PROMPT_TIMEOUTS * progress.election_timeout_s
+    """Return whether a member has caught up and answers in time."""
+    is_prompt = report.round_trip_s <= _PROMPT_TIMEOUTS * progress.election_timeout_s
     return is_prompt and report.lag_slots <= CAUGHT_UP_LAG_SLOTS_MAX
 
 

@@ -21,8 +21,10 @@ from kvstore.paxos.messages import Heartbeat
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
+ROUTINE_SYNCS: Final = 4
+"""A write may wait for a log sync and a checkpoint's three. On a slow disk, that takes an election timeout."""
+
 # Durations in election timeouts.
-_SLOW_SYNC_TIMEOUTS: Final = 0.25
 _SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # of slow syncs in a row, after which the disk is slow
 _LAG_TIMEOUTS: Final = 2  # beyond two round trips to a quorum
 _SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts whose end the node cannot observe
@@ -65,7 +67,6 @@ VERDICTS: Final = {
     #                                        fitness           votes  room   ready  serves
     Impairment.NONE:                 Verdict(Fitness.HEALTHY,  True,  True,  True,  Serves.EVERYTHING),
     Impairment.SLOW_DISK:            Verdict(Fitness.DEGRADED, True,  True,  False, Serves.EVERYTHING),
-    Impairment.SLOW_LINKS:           Verdict(Fitness.DEGRADED, True,  True,  True,  Serves.EVERYTHING),
     Impairment.LOW_DISK_SPACE:       Verdict(Fitness.DEGRADED, True,  False, False, Serves.EVERYTHING),
     Impairment.STALLED_LOG:          Verdict(Fitness.STALLED,  False, True,  True,  Serves.EVERYTHING),
     Impairment.STALLED_STATE:        Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
@@ -123,6 +124,7 @@ class Health:
         self.status = HealthStatus()
         self._reasons: dict[Impairment, str] = {}
         self._suspected_until: dict[Impairment, float] = {}
+        self._sync_ms = 0
         self._slow_syncs_s = 0.0
         self._leader_context = b""  # of the latest leader, which may be this node
         self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
@@ -139,12 +141,13 @@ class Health:
 
     def on_log_sync(self, duration_s: float, now: float) -> None:
         """Record how long a sync of the log took. A slow leader delays everybody while it checkpoints its state."""
-        if duration_s < _SLOW_SYNC_TIMEOUTS * self._timeout_s:
+        self._sync_ms = int(1000 * duration_s)
+        if ROUTINE_SYNCS * duration_s < self._timeout_s:
             self._slow_syncs_s = 0.0
             return
         self._slow_syncs_s += min(duration_s, self._timeout_s)  # one long stall is no reason to distrust a disk
         if self._slow_syncs_s > _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
-            self._suspect(Impairment.SLOW_DISK, f"the disk is slow: the last sync took {1000 * duration_s:.0f} ms", now)
+            self._suspect(Impairment.SLOW_DISK, f"the disk is slow: the last sync took {self._sync_ms} ms", now)
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Note a heartbeat that Paxos has handled."""
@@ -158,8 +161,9 @@ class Health:
 
     def check_disk(self, now: float, *, syncing_since: float, checkpointing_since: float, is_backlogged: bool) -> None:
         """Look for stalls, given when the log's sync and the state's checkpoint began (inf if none is under way)."""
-        stalled_before = now - self._timeout_s
-        reason = f"the disk has stalled: a %s is taking more than {self._timeout_s:g} s"
+        limit_s = self._timeout_s + self._routine_wait_s()
+        stalled_before = now - limit_s
+        reason = f"the disk has stalled: a %s is taking more than {limit_s:.2g} s"
         log = reason % "sync of the log" if syncing_since <= stalled_before else None
         state = reason % "checkpoint of the state" if checkpointing_since <= stalled_before else None
         self.set_impairment(Impairment.STALLED_LOG, log)
@@ -175,7 +179,6 @@ class Health:
         if progress is not None and self._is_stuck(progress, patience_timeouts * progress.election_timeout_s):
             reason = "as leader, it got nothing decided although a quorum answered heartbeats"
             self._suspect(Impairment.NO_PROGRESS, reason, now)
-        self._check_links(progress, now)
         for impairment in [each for each, until in self._suspected_until.items() if now >= until]:
             del self._suspected_until[impairment], self._reasons[impairment]
         self.set_impairment(Impairment.LAGGING, None)
@@ -183,7 +186,7 @@ class Health:
         if self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:  # or else that is the cause
             self.set_impairment(Impairment.LAGGING, "it has fallen behind the leader, and is catching up")
         impairments = tuple(sorted(self._reasons))
-        publish(paxos, impairments=impairments)
+        publish(paxos, impairments=impairments, sync_ms=self._sync_ms)
         if progress is not None:
             healthy = [m for m, verdict in live_verdicts(progress, now).items() if verdict.fitness is Fitness.HEALTHY]
             # A new leader has yet to hear from some voters.
@@ -201,21 +204,18 @@ class Health:
             impairments, "; ".join(map(self._reasons.__getitem__, impairments)), has_stepped_aside, serves
         )
 
-    def _check_links(self, progress: ClusterProgress | None, now: float) -> None:
-        """Blame this node's links for slow round trips while it leads, until some leader's are fast.
+    def _routine_wait_s(self) -> float:
+        """Return how long a write may have to wait even on the fastest disk to which this node could leave its work.
 
-        Only a leader measures them, and it cannot tell its own links from the network's. If all are slow, each voter
-        therefore leads once, after which none is fitter than another.
+        A leader compares its disk with those of the live voters, and a follower with the leader's. The result is
+        bounded, because the last syncs of an idle cluster may date from a stall that has ended.
         """
-        paxos, since = self._paxos, now - self._timeout_s
-        if progress is None:
-            is_slow = Impairment.SLOW_LINKS in self._reasons and 2 * paxos.round_trip_timeout_s > self._timeout_s
-        else:
-            is_slow = progress.leader_since < since and not is_joint_quorum(paxos, progress.replied_since(since))
-        if is_slow:
-            reason = f"the network is slow: as leader, it waited over {self._timeout_s:g} s for a quorum's replies"
-            # Long enough to bridge the bursts of a narrow link, and too short for one delay to cause a handover.
-            self._suspect(Impairment.SLOW_LINKS, reason, now, timeouts=_LAG_TIMEOUTS)
+        contexts = [self._leader_context]
+        if (progress := self._paxos.progress()) is not None:
+            voters = self._paxos.configurations()[0].configuration.voters
+            contexts = [report.context for m, report in progress.reports.items() if m in voters and m in progress.alive]
+        sync_ms = min([self._sync_ms, *(MemberState.decode(context).sync_ms for context in contexts)])
+        return min(ROUTINE_SYNCS * sync_ms / 1000, _SUSPICION_TIMEOUTS * self._timeout_s)
 
     def _measure_lag(self, now: float) -> None:
         """Time how long this node takes to reach one of the leader's announcements after another."""
@@ -229,9 +229,9 @@ class Health:
         elif is_late:
             self._is_lagging = True
 
-    def _suspect(self, impairment: Impairment, reason: str, now: float, timeouts: float = _SUSPICION_TIMEOUTS) -> None:
+    def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
         self._reasons[impairment] = reason
-        self._suspected_until[impairment] = now + timeouts * self._timeout_s
+        self._suspected_until[impairment] = now + _SUSPICION_TIMEOUTS * self._timeout_s
 
     def _can_be_spared(self, verdict: Verdict) -> bool:
         """Return whether the clients would do better elsewhere.
@@ -254,6 +254,6 @@ class Health:
         if progress.waiting_since is None:
             return False
         reports, decided_end = progress.reports, self._paxos.decided_end
-        answered = progress.replied_since(progress.waiting_since + wait_s)
+        answered = progress.replied_since(progress.waiting_since + wait_s + self._routine_wait_s())
         able = [m for m in answered if reports[m].decided_end >= decided_end and judge_report(reports[m]).votes]
         return len(able) > 1 and is_joint_quorum(self._paxos, able)  # a sole voter has nobody to hand over to

@@ -18,7 +18,7 @@ class Impairment(enum.IntEnum):
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
     NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
-    STALLED_LOG = 5  # it is waiting for a sync that began an election timeout ago or earlier
+    STALLED_LOG = 5  # a sync is taking an election timeout longer than is routine for the cluster's disks
     STALLED_STATE = 6  # the same for a checkpoint, during which it applies nothing
     FULL_BACKLOG = 7  # so many slots have piled up during a stall that it accepts no more
     COPYING_STATE = 8  # it pauses to move to a copy of its database
@@ -26,7 +26,6 @@ class Impairment(enum.IntEnum):
     LEAVING = 10  # it is being removed from the cluster
     STOPPING = 11
     LAGGING = 12  # it takes too long to get the slots that the leader announces, as on a narrow link
-    SLOW_LINKS = 13  # as leader, it took longer than an election timeout to hear from a quorum
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")
@@ -41,6 +40,7 @@ class MemberState(NamedTuple):
         priority: Its leader priority.
         lacks_healthy_quorum: Whether the impaired members are needed for a quorum. Only the leader's view counts.
         finalizes_upgrades: Whether it lets the leader raise the cluster version without a request.
+        sync_ms: How long the last sync of its log took.
     """
 
     durable_epoch: int = 0
@@ -49,6 +49,7 @@ class MemberState(NamedTuple):
     priority: int = 0
     lacks_healthy_quorum: bool = False
     finalizes_upgrades: bool = False
+    sync_ms: int = 0
 
     @staticmethod
     @lru_cache(maxsize=16)  # the members repeat themselves with every heartbeat
@@ -66,6 +67,7 @@ class MemberState(NamedTuple):
             wire.priority,
             wire.lacks_healthy_quorum,
             wire.finalizes_upgrades,
+            wire.sync_ms,
         )
 
 

@@ -121,9 +121,7 @@ def impair(cluster: Cluster, node: int, impairment: Impairment) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "impairment", sorted(set(Impairment) - {Impairment.NONE, Impairment.SLOW_DISK, Impairment.SLOW_LINKS}), ids=str
-)
+@pytest.mark.parametrize("impairment", sorted(set(Impairment) - {Impairment.NONE, Impairment.SLOW_DISK}), ids=str)
 def test_change_that_relies_on_an_impaired_voter_is_refused(impairment: Impairment) -> None:
     cluster = Cluster()
     impair(cluster, 3, impairment)

@@ -1,12 +1,11 @@
-"""Local clusters of kvstore and etcd processes behind one interface."""
+"""`LocalCluster`s of kvstore and of etcd, with delays and measurements."""
 
 import shutil
 import ssl
 import sys
 import time
-from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,14 +15,13 @@ import psutil
 from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
-from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from kvstore.system import processes
-from kvstore.system.node_output import READY_MESSAGE
-from kvstore.testing.devcluster.base import next_node_id
+from kvstore.testing.devcluster.cluster import LocalCluster
 
 _START_TIMEOUT_S: Final = 120.0
-_STOP_TIMEOUT_S: Final = 15.0
+_PROXY_PORT_OFFSET: Final = 2  # from a node's client port
 
 T = TypeVar("T")
 
@@ -38,14 +36,16 @@ def wait_until(poll: Callable[[], T | None], description: str, *, timeout_s: flo
     return value
 
 
-class Cluster(ABC):
-    """Server processes on loopback.
+class Cluster(LocalCluster):
+    """Nodes of either store on free ports. `add` and `replace` return once the new node votes and serves reads.
 
     Per-node measurements are keyed by the node id as a string, as they are in the JSON results.
 
     Args:
         directory: Parent of the nodes' data directories and logs.
         nodes: Initial number of nodes.
+        command: The program that each node runs.
+        secure: Whether to create certificates, and give them to the nodes.
         flags: Extra flags for every node.
         round_trip_ms: If set, a proxy delays the traffic between nodes by this much.
         sync_delay_ms: If set, the nodes run under strace, which makes every sync take this much longer.
@@ -66,94 +66,56 @@ class Cluster(ABC):
         directory: Path,
         *,
         nodes: int = 3,
+        command: Sequence[str] = processes.KV_SERVER,
+        secure: bool = False,
         flags: tuple[str, ...] = (),
         round_trip_ms: int | None = None,
         sync_delay_ms: int | None = None,
     ) -> None:
-        self.node_ids = tuple(range(1, nodes + 1))
+        port = free_base_port(nodes=nodes)
+        super().__init__(
+            directory, nodes=nodes, base_port=port, secure=secure, server_command=command, server_flags=flags
+        )
         self.key_counts: Counter[bytes] = Counter()
-        self._credentials: Json = {}
-        self._directory = directory
-        self._base_port = free_base_port(nodes=nodes)
-        self._flags = flags
         self._round_trip_ms = round_trip_ms
         self._sync_delay_ms = sync_delay_ms
-        self._processes: dict[int, processes.Process] = {}  # by node id; the proxy is 0
-
-    @abstractmethod
-    def _command(self, node_id: int) -> list[str]:
-        """Return a node's command line."""
-
-    @abstractmethod
-    def add(self) -> None:
-        """Add a node, and wait until it votes and serves reads."""
-
-    @abstractmethod
-    def replace(self, node_id: int) -> None:
-        """Replace a dead node with an empty one, and wait until the new node votes and serves reads."""
-
-    def remove(self, node_id: int) -> None:
-        """Remove a node and delete its data."""
-        self.node_ids = tuple(i for i in self.node_ids if i != node_id)
-        with self._connect(self.node_ids, _STOP_TIMEOUT_S) as client:
-            (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
-            client.cluster.remove_member(member.member_id)
-        processes.stop([self._processes[node_id]], timeout_s=_STOP_TIMEOUT_S)
-        shutil.rmtree(self.node_dir(node_id))
+        self._proxy: processes.Process | None = None
 
     def start(self) -> None:
         """Start all nodes without waiting for them."""
         if self._round_trip_ms is not None:
-            # Counted from a node's client port, +1 is its peer port and +2 is the proxy in front of that.
-            routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
+            routes = (f"{self._port(i) + _PROXY_PORT_OFFSET}:{self._port(i) + 1}" for i in self.node_ids)
             command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
-            self._spawn(0, command)
-        for node_id in self.node_ids:
-            self.restart(node_id)
+            self._proxy = processes.spawn(
+                command, log=self.data_dir / "proxy.log", environment={"PYTHONPATH": str(ROOT)}
+            )
+        super().start()
 
-    def stop(self) -> None:
-        """Kill all processes."""
-        processes.stop(self._processes.values(), timeout_s=0)
-
-    def kill(self, node_id: int) -> None:
-        """Kill a node with SIGKILL and wait for it to exit."""
-        processes.stop([self._processes[node_id]], timeout_s=0)
-
-    def restart(self, node_id: int) -> None:
-        """Stop a node gracefully if it is running, and start it on its existing data without waiting for it."""
-        if node_id in self._processes:
-            processes.stop([self._processes[node_id]], timeout_s=_STOP_TIMEOUT_S)
-        self._spawn(node_id, self._command(node_id))
+    def stop(self, *, timeout_s: float = 0) -> tuple[int, ...]:
+        """Stop all processes, by default with SIGKILL."""
+        if self._proxy is not None:
+            processes.stop([self._proxy], timeout_s=0)
+        return super().stop(timeout_s=timeout_s)
 
     def check_alive(self, node_id: int) -> None:
-        """Raise `BenchmarkError` with the end of a node's log if the node has exited."""
-        if not processes.is_alive(process := self._processes[node_id]):
-            raise BenchmarkError(f"{self.name} node {node_id} exited; its log ends:\n{processes.output_tail(process)}")
+        """Raise `ClusterError` with the end of a node's log if the node has exited."""
+        self._check_running([node_id])
 
     def pid(self, node_id: int) -> int:
         """Return a node's process id."""
-        return self._processes[node_id].pid
+        return self._state.processes[node_id].pid
 
-    def node_dir(self, node_id: int) -> Path:
-        """Return a node's data directory."""
-        return self._directory.absolute() / str(node_id)
-
-    def endpoint(self, node_id: int) -> str:
-        """Return a node's client address as `HOST:PORT`."""
-        return f"{HOST}:{self._port(node_id)}"
+    def peer_address(self, node_id: int) -> str:
+        return self._address(node_id, offset=1 if self._round_trip_ms is None else _PROXY_PORT_OFFSET)
 
     def endpoints_leader_first(self) -> list[str]:
         """Return all client addresses. The leader's is first, for clients that use only one."""
-        leader = self.find_leader()
+        leader = self.leader()
         return [self.endpoint(i) for i in sorted(self.node_ids, key=lambda i: i != leader)]
-
-    def find_leader(self) -> int:
-        """Wait for a leader and return its id."""
-        return wait_until(self._poll_leader, f"{self.name} to elect a leader")
 
     def find_follower(self) -> int:
         """Return the id of a node other than the leader."""
-        return min(set(self.node_ids) - {self.find_leader()})
+        return min(set(self.node_ids) - {self.leader()})
 
     def wait_serving(self, *node_ids: int, read_timeout_s: float = 1.0) -> None:
         """Wait until the given nodes (default: all) serve linearizable reads."""
@@ -204,27 +166,26 @@ class Cluster(ABC):
                     totals[str(node_id)] += path.lstat().st_blocks * 512
         return totals
 
-    def _connect(self, node_ids: Iterable[int], timeout_s: float) -> Client:
+    def _connect(self, node_ids: Iterable[int], timeout_s: float = _START_TIMEOUT_S) -> Client:
         # `exactly_once=False` turns off the session stream, which only kvstore supports.
-        return Client(map(self.endpoint, node_ids), timeout=timeout_s, exactly_once=False, **self._credentials)
+        return Client(map(self.endpoint, node_ids), timeout=timeout_s, exactly_once=False, **self.client_options)
 
     def _port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
 
-    def _peer_address(self, node_id: int) -> str:
-        return f"{HOST}:{self._port(node_id) + (1 if self._round_trip_ms is None else 2)}"
-
-    def _peer_url(self, node_id: int) -> str:
-        return f"http://{self._peer_address(node_id)}"
-
-    def _spawn(self, node_id: int, command: list[str]) -> None:
+    def _spawn(self, node_id: int, command: list[str], environment: Mapping[str, str]) -> processes.Process:
         python_path = str(ROOT) if command[0] == sys.executable else ""  # another build must not import this one
-        if node_id and self._sync_delay_ms is not None:
+        environment = {**environment, "PYTHONPATH": python_path}
+        del environment["KV_PARTITIONS_FILE"]  # a node in production does not look it up for every message
+        if self._sync_delay_ms is not None:
             command = _delay_syncs(command, self._sync_delay_ms)
-        log = self._directory / f"{node_id}.log"
-        self._processes[node_id] = processes.spawn(command, log=log, environment={"PYTHONPATH": python_path})
+        return super()._spawn(node_id, command, environment)
 
-    def _poll_leader(self) -> int | None:
+    def _describe(self, node_id: int, problem: str | None) -> str:
+        return f"{self.name} {super()._describe(node_id, problem)}"
+
+    def _find_leader(self) -> int | None:
+        """Ask with the Status RPC, which both stores have."""
         with self._connect(self.node_ids, timeout_s=1.0) as client:
             statuses = zip(self.node_ids, client.status(), strict=True)
         # A deposed leader may still report itself as leader, so take the highest ballot round (in etcd, the term).
@@ -233,44 +194,20 @@ class Cluster(ABC):
 
 
 class KvStoreCluster(Cluster):
-    """kvstore with default settings. `command` replaces this build's `kv-server`."""
+    """kvstore with default settings."""
 
     name = "kvstore"
     async_library = "kvclient"
 
-    def __init__(self, directory: Path, *, command: list[str] | None = None, **options: Any) -> None:
-        super().__init__(directory, **options)
-        self._program = command or [sys.executable, "-m", "kvstore.cli.server"]
-        peers = ",".join(f"{i}={self._peer_address(i)}" for i in self.node_ids)
-        self._membership_flags = {i: ["--peers", peers] for i in self.node_ids}
+    def _settings(self, node_id: int) -> Json:
+        settings = super()._settings(node_id)
+        if "peers" in settings and self._round_trip_ms is not None:
+            settings["peers"] = ",".join(f"{i}={self.peer_address(i)}" for i in self.node_ids)
+        return settings | {"listen_client": self.endpoint(node_id), "listen_peer": self._address(node_id, offset=1)}
 
-    def add(self) -> None:
-        self._join(next_node_id(self.node_ids))
-
-    def replace(self, node_id: int) -> None:
-        shutil.rmtree(self.node_dir(node_id))
-        self._join(node_id, "--replace")
-
-    def _join(self, node_id: int, *flags: str) -> None:
-        def is_voter() -> bool:
-            self.check_alive(node_id)
-            # Connecting earlier would add the client's reconnection delay to the measured time.
-            is_ready = READY_MESSAGE.encode() in processes.read_output(self._processes[node_id])
-            return is_ready and _has_joined(node_id, self.endpoint(node_id))
-
-        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
-        self._membership_flags[node_id] = ["--join", others, *flags]
-        self.restart(node_id)
-        wait_until(is_voter, f"kvstore node {node_id} to join")
-        self.node_ids = tuple(sorted({*self.node_ids, node_id}))
-
-    def _command(self, node_id: int) -> list[str]:
-        return [
-            *(*self._program, "--id", str(node_id), "--data-dir", str(self.node_dir(node_id))),
-            *("--listen-client", self.endpoint(node_id), "--listen-peer", f"{HOST}:{self._port(node_id) + 1}"),
-            *self._membership_flags[node_id],
-            *self._flags,
-        ]
+    def _on_started(self, node_id: int, *, is_joining: bool) -> None:
+        if is_joining:
+            self._wait([node_id], self._has_joined, "has not joined", _START_TIMEOUT_S)
 
 
 class BaselineCluster(KvStoreCluster):
@@ -283,10 +220,9 @@ class SecureKvStoreCluster(KvStoreCluster):
     """kvstore with mutual TLS on both ports and access control. The load comes from a user who is not root."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
-        super().__init__(directory, flags=("--certs-dir", str(directory / "certs")), **options)
-        certs = ensure_certificates(directory / "certs", nodes=self.node_ids, users=("root", "app"))
-        root, app = certs.client("root"), certs.client("app")
-        self._credentials = {"ca_cert": certs.ca.cert, "cert": root.cert, "key": root.key}
+        super().__init__(directory, secure=True, **options)
+        certs = ensure_certificates(directory / "certs", nodes=(), users=["app"])
+        app = certs.client("app")
         self.tls_context = ssl.create_default_context(cafile=certs.ca.cert)
         self.tls_context.load_cert_chain(app.cert, app.key)
         self.tls_context.set_alpn_protocols(["h2"])
@@ -294,63 +230,76 @@ class SecureKvStoreCluster(KvStoreCluster):
     def start(self) -> None:
         """Start all nodes, wait for them, and enable access control."""
         super().start()
-        self.wait_serving()
-        with self._connect(self.node_ids, _START_TIMEOUT_S) as client:
-            for name in ("root", "app"):
-                client.auth.add_user(name, password=None)
-                client.auth.add_role(name)
-                client.auth.grant_role(name, name)
+        self.wait_settled()
+        with self._connect(self.node_ids) as client:
+            client.auth.add_user("app", password=None)
+            client.auth.add_role("app")
+            client.auth.grant_role("app", "app")
             for prefix in ("key-", "leased/", "missing", "objects/", "txn/"):  # the prefixes that the workloads use
                 client.auth.grant_permission("app", "readwrite", prefix, prefix=True)
-            client.auth.enable()
 
 
 class EtcdCluster(Cluster):
-    """etcd with default settings, except for a quota that fits the uncompacted history."""
+    """etcd with default settings, except for a quota that fits the uncompacted history.
+
+    Pass the program as `command`. Wait with `wait_serving`, because `wait_settled` relies on kvstore's health checks.
+    """
 
     name = "etcd"
     async_library = "aetcd"
 
-    def __init__(self, directory: Path, *, program: str, **options: Any) -> None:
-        super().__init__(directory, **options)
-        self._program = program
-        self._cluster_state = "new"
+    def remove(self, node_id: int) -> None:
+        self._remove_member(node_id)
+        with self._changing():
+            self._stop_node(node_id, gracefully=True)
+            shutil.rmtree(self.node_dir(node_id))
+            del self._membership[node_id]
 
-    def add(self, node_id: int | None = None) -> None:
-        """Add a voter, and wait until it serves reads."""
-        node_id = node_id or next_node_id(self.node_ids)
+    def _check_replaceable(self, _node_id: int) -> None:
+        """Leave it to etcd, which refuses a removal that would cost it the quorum."""
+
+    def _prepare_joiner(self, node_id: int, settings: Json) -> None:
+        """Follow etcd's guide: remove the member that is being replaced, and add the new one before it starts."""
 
         def try_add() -> bool:
             with suppress(KvError):  # etcd refuses for a few seconds after another node has connected
                 return bool(client.cluster.add_member(self._peer_url(node_id)))
             return False
 
+        assert not settings.get("learner"), "only voters can be added to etcd"
+        if settings.get("replace"):
+            self._remove_member(node_id)
+            del self._membership[node_id]
         with Client(self.endpoints_leader_first(), exactly_once=False) as client:
             wait_until(try_add, f"etcd to add node {node_id}")
-        self.node_ids, self._cluster_state = tuple(sorted((*self.node_ids, node_id))), "existing"
-        self.restart(node_id)
-        self.wait_serving(node_id, read_timeout_s=0.25)
+        super()._prepare_joiner(node_id, settings)
 
-    def replace(self, node_id: int) -> None:
-        """Replace a dead node as etcd's guide describes: remove it, then add it again."""
-        self.remove(node_id)
-        self.add(node_id)
+    def _on_started(self, node_id: int, *, is_joining: bool) -> None:
+        if is_joining:
+            self.wait_serving(node_id, read_timeout_s=0.25)
 
-    def _command(self, node_id: int) -> list[str]:
-        client_url = f"http://{self.endpoint(node_id)}"
-        peer_urls = {i: self._peer_url(i) for i in self.node_ids}
-        return [
-            self._program,
-            *("--name", f"n{node_id}"),
-            *("--data-dir", str(self.node_dir(node_id))),
-            *("--listen-client-urls", client_url, "--advertise-client-urls", client_url),
-            *("--listen-peer-urls", f"http://{HOST}:{self._port(node_id) + 1}"),
-            *("--initial-advertise-peer-urls", peer_urls[node_id]),
-            *("--initial-cluster", ",".join(f"n{i}={url}" for i, url in peer_urls.items())),
-            *("--quota-backend-bytes", str(8 << 30)),
-            *("--snapshot-count", "10000"),  # the default since 3.6; ten times as many entries inflate 3.5's memory
-            *("--initial-cluster-state", self._cluster_state, *self._flags),
-        ]
+    def _remove_member(self, node_id: int) -> None:
+        with self._connect(i for i in self.node_ids if i != node_id) as client:
+            (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
+            client.cluster.remove_member(member.member_id)
+
+    def _peer_url(self, node_id: int) -> str:
+        return f"http://{self.peer_address(node_id)}"
+
+    def _settings(self, node_id: int) -> Json:
+        client_url = f"{'https' if self.client_options else 'http'}://{self.endpoint(node_id)}"
+        return {
+            "name": f"n{node_id}",
+            "data_dir": self.node_dir(node_id),
+            "listen_client_urls": client_url,
+            "advertise_client_urls": client_url,
+            "listen_peer_urls": f"http://{self._address(node_id, offset=1)}",
+            "initial_advertise_peer_urls": self._peer_url(node_id),
+            "initial_cluster": ",".join(f"n{i}={self._peer_url(i)}" for i in self.node_ids),
+            "initial_cluster_state": "existing" if "join" in self._membership[node_id] else "new",
+            "quota_backend_bytes": 8 << 30,
+            "snapshot_count": 10_000,  # the default since 3.6; ten times as many entries inflate 3.5's memory
+        }
 
 
 def _delay_syncs(command: list[str], delay_ms: int) -> list[str]:
@@ -363,10 +312,3 @@ def _delay_syncs(command: list[str], delay_ms: int) -> list[str]:
         f"--inject=fsync,fdatasync:delay_exit={delay_ms * 1000}",
         *command,
     ]
-
-
-def _has_joined(node_id: int, endpoint: str) -> bool:
-    """Return whether the node is now a voter and has published its client address."""
-    with Client(endpoint, timeout=2, exactly_once=False) as client, suppress(KvError):
-        return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
-    return False

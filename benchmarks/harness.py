@@ -97,7 +97,7 @@ class Harness(ExitStack):
 
     def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
         if issubclass(cluster_type, EtcdCluster):
-            options["program"] = self.settings.etcd
+            options["command"] = [self.settings.etcd]
         elif self.is_baseline or issubclass(cluster_type, BaselineCluster):
             options["command"] = [self.settings.baseline]
         cluster = cluster_type(Path(owner.enter_context(tempfile.TemporaryDirectory(dir=self.scratch))), **options)

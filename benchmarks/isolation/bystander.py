@@ -34,7 +34,7 @@ def measure(cluster: PasswordCluster, flood: str, *, quiet_s: float, flood_s: fl
     probed on new connections. `patience` multiplies the timeouts. `flood_s` should exceed `LOCK_TTL_S`.
     """
     cluster.wait_serving()
-    leader, term = cluster.find_leader(), cluster.highest_term()
+    leader, term = cluster.leader(), cluster.highest_term()
     result = asyncio.run(_measure(cluster, leader, flood, quiet_s=quiet_s, flood_s=flood_s, patience=patience))
     cluster.wait_serving()
     return result | {"elections": cluster.highest_term() - term}

@@ -20,12 +20,20 @@ _METRICS_PORT_OFFSET: Final = 3  # from a node's client port
 
 
 class PasswordCluster(Cluster):
-    """A cluster with the users `root`, `bystander` and `flood`, and the data that the floods read."""
+    """A cluster with the users `root`, `bystander` and `flood`, and the data that the floods read.
+
+    List it before the class of a store, whose settings it extends.
+    """
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
-        self.certs = ensure_certificates(directory / "certs", nodes=self.node_ids, users=())
-        self._credentials = {"ca_cert": self.certs.ca.cert}
+        self._certs = ensure_certificates(directory / "certs", nodes=self.node_ids, users=())
+        self._credentials: Json = {"ca_cert": self._certs.ca.cert}
+
+    @property
+    def client_options(self) -> Json:
+        """The keyword arguments with which a `Client` connects, as root once access control is enabled."""
+        return self._credentials
 
     def start(self) -> None:
         """Start all nodes, wait for them, write the data and enable access control."""
@@ -45,7 +53,7 @@ class PasswordCluster(Cluster):
 
     def login_options(self, user: str) -> Json:
         """Return the arguments with which a kvclient logs in as `user`."""
-        return {"ca_cert": self.certs.ca.cert, "user": user, "password": _PASSWORD}
+        return {"ca_cert": self._certs.ca.cert, "user": user, "password": _PASSWORD}
 
     def highest_term(self) -> int:
         """Return the highest ballot round (in etcd, the term) of any node. Every election raises it."""
@@ -54,36 +62,35 @@ class PasswordCluster(Cluster):
 
     def target(self, node_id: int) -> floods.Target:
         """Log in as the flooding user, and return what a flood needs to reach a node."""
-        port, ca_cert = self._port(node_id), str(self.certs.ca.cert)
+        port, ca_cert = self._port(node_id), str(self._certs.ca.cert)
         connection = HTTPSConnection(HOST, port, timeout=30, context=ssl.create_default_context(cafile=ca_cert))
         with closing(connection):
             connection.request("POST", "/v3/auth/authenticate", json.dumps({"name": "flood", "password": _PASSWORD}))
             token = json.load(connection.getresponse())["token"]
         return floods.Target(port, port + 1, port + _METRICS_PORT_OFFSET, ca_cert, token)
 
-    def _metrics_flags(self, node_id: int) -> list[str]:
-        return ["--listen-metrics-urls", f"http://{HOST}:{self._port(node_id) + _METRICS_PORT_OFFSET}"]
+    def _settings(self, node_id: int) -> Json:
+        metrics_url = f"http://{self._address(node_id, offset=_METRICS_PORT_OFFSET)}"
+        return super()._settings(node_id) | {"listen_metrics_urls": metrics_url} | self._tls_settings(node_id)
+
+    def _tls_settings(self, node_id: int) -> Json:
+        cert, key = self._certs.node(node_id)
+        return {"cert_file": cert, "key_file": key}
 
 
-class PasswordKvStoreCluster(KvStoreCluster, PasswordCluster):
+class PasswordKvStoreCluster(PasswordCluster, KvStoreCluster):
     """kvstore, with mutual TLS between the nodes."""
 
-    def _command(self, node_id: int) -> list[str]:
-        return [*super()._command(node_id), *self._metrics_flags(node_id), *self._tls_flags(node_id)]
+    def __init__(self, directory: Path, *, flags: tuple[str, ...] = (), **options: Any) -> None:
+        super().__init__(directory, flags=("--client-cert-auth=false", *flags), **options)
 
-    def _tls_flags(self, _node_id: int) -> list[str]:
-        return ["--certs-dir", str(self.certs.path), "--client-cert-auth=false"]
+    def _tls_settings(self, _node_id: int) -> Json:
+        return {"certs_dir": self._certs.path}
 
 
-class PasswordBaselineCluster(BaselineCluster, PasswordKvStoreCluster):
+class PasswordBaselineCluster(PasswordKvStoreCluster, BaselineCluster):
     """Another build of kvstore, set up in the same way."""
 
 
-class PasswordEtcdCluster(EtcdCluster, PasswordCluster):
+class PasswordEtcdCluster(PasswordCluster, EtcdCluster):
     """etcd, with plaintext between the nodes."""
-
-    def _command(self, node_id: int) -> list[str]:
-        plain, (cert, key) = f"http://{self.endpoint(node_id)}", self.certs.node(node_id)
-        etcd = super()._command(node_id)
-        command = [f"https://{self.endpoint(node_id)}" if word == plain else word for word in etcd]
-        return [*command, *self._metrics_flags(node_id), "--cert-file", str(cert), "--key-file", str(key)]

@@ -76,7 +76,7 @@ def run(workload: Callable[["Runner"], Awaitable[T]], cluster: Cluster, settings
             runner.channels += [await runner.connect(leader) for _ in range(_CONNECTIONS)]
             return await asyncio.wait_for(workload(runner), _ROUND_TIMEOUT_S)
 
-    leader = cluster.find_leader()
+    leader = cluster.leader()
     try:
         return uvloop.run(connect_and_run())
     except (BenchmarkError, OSError) as error:
@@ -523,7 +523,7 @@ async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL, dr
     With `drops_packets`, which needs `private_loopback`, the leader's kernel falls silent too.
     """
     cluster, data = runner.cluster, default_dataset(runner.settings)
-    leader = cluster.find_leader()
+    leader = cluster.leader()
     channels = [await runner.connect(node_id) for node_id in cluster.node_ids if node_id != leader]
     for channel in channels:
         await _put(channel, data)

@@ -47,11 +47,11 @@ def _grow_and_shrink(cluster: Cluster, settings: Settings) -> Json:
     results = {"add": _put_during(cluster.add, cluster, settings)}
     cluster.add()
     results["follower"] = _put_during(partial(cluster.remove, cluster.find_follower()), cluster, settings)
-    results["leader"] = _put_during(partial(cluster.remove, cluster.find_leader()), cluster, settings)
+    results["leader"] = _put_during(partial(cluster.remove, cluster.leader()), cluster, settings)
     return results
 
 
-def _put_during(change: Callable[[], None], cluster: Cluster, settings: Settings) -> Json:
+def _put_during(change: Callable[[], object], cluster: Cluster, settings: Settings) -> Json:
     """Run `change` while sending puts at a fixed rate through every node in turn.
 
     Returns:

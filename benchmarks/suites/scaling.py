@@ -71,7 +71,7 @@ def _measure_commits(harness: Harness) -> Json:
     harness.start_load_generator(cluster).run(workload)
     return {
         "in_flight": workload.in_flight,
-        "puts": cluster.read_revision(cluster.find_leader()) - 1,  # an empty store is at revision 1
+        "puts": cluster.read_revision(cluster.leader()) - 1,  # an empty store is at revision 1
         "commits": {str(i): cluster.read_metric(i, "kvstore_log_commits_total") for i in cluster.node_ids},
     }
 
@@ -92,7 +92,7 @@ def sample_idle_cpu(cluster: Cluster, settings: Settings) -> dict[str, float]:
 
 def _measure_idle(harness: Harness) -> Json:
     cluster = harness.start_cluster()
-    return {"leader": cluster.find_leader(), "percent": sample_idle_cpu(cluster, harness.settings)}
+    return {"leader": cluster.leader(), "percent": sample_idle_cpu(cluster, harness.settings)}
 
 
 def _summarize_idle(data: Json) -> Iterator[Row]:

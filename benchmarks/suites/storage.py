@@ -88,7 +88,7 @@ def _measure_snapshot(harness: Harness) -> Json:
     generator = harness.start_load_generator(cluster)
     harness.write_keys(cluster, settings.large_key_count)
     data = {"keys": settings.large_key_count}
-    with Client(cluster.endpoint(cluster.find_leader())) as client, _record_put_p99(generator, settings, data):
+    with Client(cluster.endpoint(cluster.leader())) as client, _record_put_p99(generator, settings, data):
         data["snapshot_bytes"] = client.maintenance.snapshot(harness.scratch / "snapshot.db")
     return data
 
@@ -101,7 +101,7 @@ def _measure_catch_up(harness: Harness) -> Json:
     """Restart a follower that has missed many writes, while a client keeps writing."""
     settings, cluster = harness.settings, harness.start_cluster()
     generator = harness.start_load_generator(cluster)
-    leader, follower = cluster.find_leader(), cluster.find_follower()
+    leader, follower = cluster.leader(), cluster.find_follower()
     cluster.kill(follower)
     harness.write_keys(cluster, settings.large_key_count, value_bytes=_CATCH_UP_VALUE_BYTES)
 

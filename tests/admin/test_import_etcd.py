@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 @pytest.fixture(scope="module")
 def source() -> Iterator[Client]:
     # `exactly_once=False` turns off the batching of calls on one stream, which etcd does not support.
-    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, exactly_once=False) as client:
+    with etcd() as server, Client(server.endpoint(1), timeout=WAIT_S, exactly_once=False) as client:
         client.grant_lease(900, lease_id=7)
         client.grant_lease(800, lease_id=8)  # has no keys
         for number in range(60):
@@ -121,12 +121,12 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
 
 def test_empty_source_existing_file_and_lost_source(tmp_path: Path) -> None:
     backup = tmp_path / "etcd.db"
-    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, exactly_once=False) as client:
+    with etcd() as server, Client(server.endpoint(1), timeout=WAIT_S, exactly_once=False) as client:
         import_etcd(client, backup)
         with pytest.raises(AdminError, match="already exists"):
             import_etcd(client, backup)
-        with Client(server.endpoint, timeout=1, exactly_once=False) as impatient, pytest.raises(KvError):
-            import_etcd(impatient, tmp_path / "other.db", progress=lambda *_: server.kill())
+        with Client(server.endpoint(1), timeout=1, exactly_once=False) as impatient, pytest.raises(KvError):
+            import_etcd(impatient, tmp_path / "other.db", progress=lambda *_: server.stop())
     assert list(tmp_path.iterdir()) == [backup]
     with restored(backup) as store:
         assert store.revision == 1
@@ -144,7 +144,7 @@ def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_pa
     def connect(endpoint: str, user: str | None = None, password: str | None = None) -> Client:
         return Client(endpoint, user=user, password=password, timeout=WAIT_S, exactly_once=False)
 
-    with etcd() as server, connect(server.endpoint) as client:
+    with etcd() as server, connect(server.endpoint(1)) as client:
         client.put("app/key", "value")
         for user in ("root", "app"):
             client.auth.add_user(user, "old")
@@ -152,7 +152,7 @@ def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_pa
             client.auth.grant_role(user, user)
         client.auth.grant_permission("app", access="read", key="app/", prefix=True)
         client.auth.enable()
-        with connect(server.endpoint, "root", "old") as root:
+        with connect(server.endpoint(1), "root", "old") as root:
             assert import_etcd(root, tmp_path / "etcd.db").auth_enabled
     with unstarted_nodes(tmp_path, count=1) as nodes:
         node, endpoint = nodes[1], nodes[1].client_address
@@ -175,7 +175,7 @@ def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_pa
 
 def test_etcd_does_not_count_all_remaining_keys_for_each_page(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("kvstore.admin.import_etcd._PAGE_KEYS_MAX", 5)
-    with etcd() as server, Client(server.endpoint, timeout=WAIT_S) as client:
+    with etcd() as server, Client(server.endpoint(1), timeout=WAIT_S) as client:
         for folder in range(20):
             client.txn().then(*(Put(f"{folder}/{number}", "") for number in range(100))).commit()
         read, counts = client.range, []

@@ -5,9 +5,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from benchmarks.clusters import EtcdCluster
 from tests.client.cli.runner import CliRunner
 from tests.client.clients import client_factory
-from tests.client.etcd import EtcdProcess, etcd
+from tests.client.etcd import etcd
 from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.threaded import InProcessCluster
@@ -38,7 +39,7 @@ def server() -> Iterator[ApiServer]:
 
 
 @pytest.fixture
-def real_etcd() -> Iterator[EtcdProcess]:
+def real_etcd() -> Iterator[EtcdCluster]:
     """Start a fresh etcd. Mark tests that use it with `needs("etcd")`."""
     with etcd() as process:
         yield process
@@ -50,7 +51,7 @@ def real_etcd() -> Iterator[EtcdProcess]:
 def endpoint(request, tmp_path) -> Iterator[str]:
     """Start a single-node kvstore or etcd and return its endpoint. An async test's kvstore is on its virtual clock."""
     if request.param == "etcd":
-        yield request.getfixturevalue("real_etcd").endpoint
+        yield request.getfixturevalue("real_etcd").endpoint(1)
     elif inspect.iscoroutinefunction(request.function):
         cluster = request.node.funcargs["virtual_cluster"] = VirtualCluster(tmp_path / "cluster", nodes=1)
         yield cluster.endpoint(1)

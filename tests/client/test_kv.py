@@ -22,7 +22,7 @@ def client(request):
     kind, _, etcd = request.param.partition("-")
     server = request.getfixturevalue("real_etcd" if etcd else "server")
     with client_factory(kind) as connect:
-        yield connect(server.endpoint)
+        yield connect(server.endpoint(1) if etcd else server.endpoint)
 
 
 def test_put_and_get(client):

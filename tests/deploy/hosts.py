@@ -45,11 +45,11 @@ class Host:
         """Start the host's main process."""
         with self.log.open("ab") as log:
             # Linux shares the cores between sessions, so each host gets a share of its own, as a container does.
-            self.process = subprocess.Popen(self._inside(command), stdout=log, stderr=log, start_new_session=True)
+            self.process = subprocess.Popen(self.inside(command), stdout=log, stderr=log, start_new_session=True)
 
     def run(self, *command: str) -> str:
         """Run a command to its end and return its output, or raise `CalledProcessError`."""
-        return subprocess.check_output(self._inside(command), text=True, timeout=2 * WAIT_S)
+        return subprocess.check_output(self.inside(command), text=True, timeout=2 * WAIT_S)
 
     def stop(self) -> int:
         """Send SIGTERM to the main process and return its exit status."""
@@ -69,7 +69,8 @@ class Host:
         """Return the status code and body of a GET request, or an empty string if nothing answers."""
         return fetch_status_and_body(f"http://{self.address}:{port}{path}")
 
-    def _inside(self, command: Sequence[str]) -> list[str]:
+    def inside(self, command: Sequence[str]) -> list[str]:
+        """Return a command line that runs `command` on this host."""
         # KV_TIMEOUT is the request timeout of the command-line client.
         env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "KV_TIMEOUT": str(WAIT_S), "OPENBLAS_NUM_THREADS": "1"}
         env |= self.env

@@ -138,7 +138,7 @@ def test_guide(shell, page):
 @pytest.mark.release("parity")
 def test_configuration_guide_against_etcd(shell):
     with etcd() as process:
-        shell.run(f"export KV_ENDPOINTS={process.endpoint}")
+        shell.run(f"export KV_ENDPOINTS={process.endpoint(1)}")
         shell.run_page(Page(ROOT / "docs/guides/configuration.md"))
 
 

@@ -18,7 +18,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.net.ports import free_base_port
 from kvstore.system import failpoints
-from kvstore.system.processes import send_signal
+from kvstore.system.processes import Process, send_signal
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e import fork_server
 from tests.waiting import WAIT_S, block_until
@@ -64,7 +64,8 @@ def kv_admin(*arguments: object) -> str:
 
 
 class _ForkedCluster(LocalCluster):
-    _spawn = staticmethod(fork_server.spawn)
+    def _spawn(self, node_id: int, command: list[str], environment: Mapping[str, str]) -> Process:
+        return fork_server.spawn(command, log=self.log_path(node_id), environment=environment)
 
 
 @contextmanager

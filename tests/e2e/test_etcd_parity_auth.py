@@ -70,7 +70,7 @@ def test_administration_matches_etcd(tmp_path):
     with (
         etcd() as reference,
         run_cluster(tmp_path / "cluster", nodes=1) as cluster,
-        grpc.insecure_channel(reference.endpoint) as to_etcd,
+        grpc.insecure_channel(reference.endpoint(1)) as to_etcd,
         grpc.insecure_channel(cluster.endpoint(1)) as to_kvstore,
     ):
         if call_rpc(to_etcd, "Maintenance/Status", rpc.StatusRequest()).version.startswith("3.4"):

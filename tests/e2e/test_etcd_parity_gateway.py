@@ -82,9 +82,9 @@ PROBES = [
 def test_json_responses_match_etcd() -> None:
     with etcd() as reference, InProcessCluster(nodes=1) as cluster:
         for path, body in REQUESTS:  # later requests depend on earlier ones
-            assert _post(cluster.endpoints[0], path, body) == _post(reference.endpoint, path, body), f"{path} {body}"
+            assert _post(cluster.endpoints[0], path, body) == _post(reference.endpoint(1), path, body), f"{path} {body}"
         for path in PROBES:
-            assert _get_lines(cluster.endpoints[0], path) == _get_lines(reference.endpoint, path), path
+            assert _get_lines(cluster.endpoints[0], path) == _get_lines(reference.endpoint(1), path), path
 
 
 def _get_lines(endpoint: str, path: str) -> set[bytes]:

@@ -246,7 +246,7 @@ def _compare_servers(directory: Path, *, operations: int, seed: int) -> None:
     with (
         etcd() as reference,
         run_cluster(directory, nodes=1) as cluster,
-        grpc.insecure_channel(reference.endpoint) as etcd_channel,
+        grpc.insecure_channel(reference.endpoint(1)) as etcd_channel,
         grpc.insecure_channel(cluster.endpoint(1)) as kvstore_channel,
         ThreadPoolExecutor(2) as pool,
     ):

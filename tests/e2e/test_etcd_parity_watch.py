@@ -187,6 +187,6 @@ async def check_requested_progress(endpoint: str) -> None:
 @pytest.mark.parametrize("seed", [780926287, fresh("parity")])
 def test_watch_responses_match_etcd(tmp_path: Path, seed: int) -> None:
     with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
-        asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=range(seed, seed + 2)))
-        for endpoint in (their_server.endpoint, our_server.endpoint(1)):
+        asyncio.run(compare([their_server.endpoint(1), our_server.endpoint(1)], seeds=range(seed, seed + 2)))
+        for endpoint in (their_server.endpoint(1), our_server.endpoint(1)):
             asyncio.run(check_requested_progress(endpoint))

@@ -21,7 +21,8 @@ from hypothesis import HealthCheck, Phase, given, settings, target
 from hypothesis import strategies as st
 from kvproto import paxos_pb2
 
-from benchmarks.isolation.clusters import PasswordKvStoreCluster
+from benchmarks.clusters import KvStoreCluster
+from benchmarks.isolation.clusters import PasswordCluster
 from benchmarks.isolation.floods import Target
 from kvstore.api import Policy, all_methods
 from kvstore.api.frontend.gateway.connection import ROUTES
@@ -39,12 +40,8 @@ GROWTH_MAX = 3 * MEMORY_LIMIT  # leaves room for what one slice uses briefly, an
 _STALL_S = 0.05  # sending ends when the node has taken nothing for this long
 
 
-class PlaintextPeerCluster(PasswordKvStoreCluster):
+class PlaintextPeerCluster(PasswordCluster, KvStoreCluster):
     """Without TLS, anybody reaches the HTTP/2 server of the peer port."""
-
-    def _tls_flags(self, node_id: int) -> list[str]:
-        cert, key = self.certs.node(node_id)
-        return ["--cert-file", str(cert), "--key-file", str(key)]
 
 
 class Entrance(NamedTuple):

@@ -11,8 +11,8 @@ from kvclient.types import KeyValue
 from kvstore.sim.linearizability.checker import check
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of, peers_of, retry
-from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
-from tests.e2e.verify import check_disks_agree, kill_and_read_disks, merge_logs
+from tests.e2e.load import MixedLoad
+from tests.e2e.verify import check_disks_agree, kill_and_read_disks, merge_logs, to_linearizability_log
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.e2e

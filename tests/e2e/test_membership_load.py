@@ -23,7 +23,7 @@ from tests.e2e.clusters import (
     read_output,
     run_cluster,
 )
-from tests.e2e.mixed_load import MixedLoad
+from tests.e2e.load import MixedLoad
 from tests.seeds import fresh
 from tests.sim.linearizability.without_logs import check
 from tests.waiting import WAIT_S, block_until
@@ -51,7 +51,7 @@ VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 class MembershipAwareLoad(MixedLoad):
     """A load whose clients start on a random current node and update their endpoints every 0.5 s."""
 
-    def _connect(self, node_id: int) -> AsyncClient:
+    def _connect(self, node_id: int, **_options: object) -> AsyncClient:
         endpoints = self._cluster.endpoints
         shuffle(endpoints)
         return AsyncClient(endpoints, timeout=WAIT_S, refresh_members=0.5)

@@ -1,6 +1,6 @@
 """Checks the writes that test clients recorded against a cluster's responses and disks, and compares the disks.
 
-Each `Write` atomically puts one value, which no other write uses, under one or more keys.
+Each write is a `PutAll` of a value that no other write uses.
 """
 
 import sqlite3
@@ -12,12 +12,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
-from kvproto.command_pb2 import CommandBatch
+from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.records import encode_value
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.recovery.replica import missing_records
+from kvstore.sim.actions import expand_put_batches
+from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
+from kvstore.sim.linearizability.history import Failed, Operation, Unknown
+from kvstore.sim.linearizability.model import CompareAndSwap, Delete, Put, Response
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.state.store import Store
@@ -25,13 +30,12 @@ from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.processes import wait_until
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, connect, retry, status_of
-from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
 _OPS_MAX = 128  # the server's default limit on operations per transaction
 
 
-def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> None:
+def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Operation]) -> None:
     """Run every check in this module, which kills the nodes. They must be running and retain their whole logs."""
     check_revision_order(writes)
     cluster.wait_settled(*cluster.node_ids)
@@ -158,51 +162,96 @@ def _replay_hashes(decided: Mapping[int, Value], *, ends: Iterable[int]) -> dict
     return hashes
 
 
-def check_revision_order(writes: Sequence[Write]) -> None:
+def check_revision_order(writes: Sequence[Operation]) -> None:
     """Check that acknowledged writes have distinct revisions that respect real-time order."""
-    acknowledged = [write for write in writes if write.outcome is Outcome.ACKNOWLEDGED]
-    by_revision: dict[int, Write] = {}
+    acknowledged = [write for write in writes if isinstance(write.outcome, Response)]
+    by_revision: dict[int, Operation] = {}
     for write in acknowledged:
-        other = by_revision.setdefault(write.revision, write)
+        other = by_revision.setdefault(write.outcome.revision, write)
         assert other is write, f"two writes were acknowledged at one revision: {other} and {write}"
     by_return_time = sorted(acknowledged, key=lambda write: write.returned_at)
     newest, position = None, 0
     for write in sorted(acknowledged, key=lambda write: write.invoked_at):
         while by_return_time[position].returned_at < write.invoked_at:
-            if newest is None or by_return_time[position].revision > newest.revision:
+            if newest is None or by_return_time[position].outcome.revision > newest.outcome.revision:
                 newest = by_return_time[position]
             position += 1
-        assert newest is None or newest.revision < write.revision, f"{write} began after {newest} had ended"
+        assert newest is None or newest.outcome.revision < write.outcome.revision, (
+            f"{write} began after {newest} had ended"
+        )
 
 
-def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
+def check_read_back(endpoint: str, writes: Sequence[Operation]) -> None:
     """Check that reading each acknowledged write's keys from a node, at the write's revision, returns its value."""
-    reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
+    reads = [(write, key) for write in writes if isinstance(write.outcome, Response) for key in write.action.keys]
     with grpc.insecure_channel(endpoint) as channel:
         for start in range(0, len(reads), _OPS_MAX):
             batch = reads[start : start + _OPS_MAX]
-            ranges = [rpc.RangeRequest(key=key, revision=write.revision, serializable=True) for write, key in batch]
+            ranges = [
+                rpc.RangeRequest(key=key, revision=write.outcome.revision, serializable=True) for write, key in batch
+            ]
             request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=range_) for range_ in ranges])
             for (write, key), response in zip(batch, call_rpc(channel, "KV/Txn", request).responses, strict=True):
                 found = [(kv.value, kv.mod_revision) for kv in response.response_range.kvs]
-                assert found == [(write.value, write.revision)], f"{endpoint} has {found} for {key!r} of {write}"
+                assert found == [(write.action.value, write.outcome.revision)], (
+                    f"{endpoint} has {found} for {key!r} of {write}"
+                )
 
 
-def check_rows(disk: NodeDisk, writes: Sequence[Write]) -> None:
+def check_rows(disk: NodeDisk, writes: Sequence[Operation]) -> None:
     """Check that a disk has each acknowledged write once, each unknown-outcome write at most once, and no others."""
     rows: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
     for revision, key, value in disk.rows:
         rows[value].append((revision, key))
     for write in writes:
-        found = rows.pop(write.value, [])
+        found = rows.pop(write.action.value, [])
         revisions = {revision for revision, _ in found}
-        is_complete = sorted(key for _, key in found) == sorted(write.keys) and len(revisions) == 1
+        is_complete = sorted(key for _, key in found) == sorted(write.action.keys) and len(revisions) == 1
         match write.outcome:
-            case Outcome.ACKNOWLEDGED:
+            case Response():
                 assert is_complete, f"node {disk.node_id} has {found} of {write}"
-                assert revisions == {write.revision}, f"node {disk.node_id} has {found} of {write}"
-            case Outcome.UNKNOWN:
+                assert revisions == {write.outcome.revision}, f"node {disk.node_id} has {found} of {write}"
+            case Unknown():
                 assert is_complete or not found, f"node {disk.node_id} has {found} of {write}"
-            case Outcome.FAILED:
+            case Failed():
                 assert not found, f"node {disk.node_id} has {found} of {write}"
     assert not rows, f"node {disk.node_id} has values that no client wrote: {sorted(rows)[:5]}"
+
+
+def to_linearizability_log(decided: dict[int, Value]) -> list[LoggedSlot]:
+    """Convert the decided values, by slot, to the checker's log format.
+
+    A retried request can appear in the log more than once. Its copies have the same `session`, which identifies the
+    sender, and the same `sequence` number. Nodes apply only the first copy, so each later one becomes a `NoKeyChange`
+    command, which the checker does not execute.
+    """
+    slots = []
+    seen: set[tuple[int, int]] = set()
+    for slot, value in decided.items():
+        if isinstance(value, Payload):
+            batch = CommandBatch.FromString(value.data)
+            # One entry can hold many puts, which `expand_put_batches` separates.
+            commands = tuple(_to_command(entry, seen) for entry in expand_put_batches(batch.entries))
+        else:
+            commands = (Command(NoKeyChange(encode_value(value))),)
+        slots.append((slot, commands))
+    return slots
+
+
+def _to_command(entry: Entry, seen: set[tuple[int, int]]) -> Command:
+    if entry.session and (entry.session, entry.sequence) in seen:
+        return Command(NoKeyChange(entry.SerializeToString(deterministic=True)))
+    seen.add((entry.session, entry.sequence))
+    match entry.WhichOneof("command"):
+        case "put":
+            return Command(Put(entry.put.key, entry.put.value))
+        case "delete_range":
+            return Command(Delete(entry.delete_range.key, entry.delete_range.range_end))
+        case "txn" if entry.txn.ByteSize():  # an empty one follows abandoned writes
+            (compare,), (operation,) = entry.txn.compare, entry.txn.success
+            key, value = compare.key, operation.request_put.value
+            if compare.target == rpc.Compare.VALUE:
+                return Command(CompareAndSwap(key, "value", compare.value, value))
+            return Command(CompareAndSwap(key, "version", compare.version, value))
+        case _:
+            return Command(NoKeyChange(entry.SerializeToString(deterministic=True)))

@@ -12,8 +12,8 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 from kvstore.paxos.types import Slot
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.history import Recorder
-from tests.e2e.mixed_load import RandomOperations, to_linearizability_log
-from tests.e2e.verify import check_disks_agree, merge_logs, read_disk
+from tests.e2e.load import RandomOperations
+from tests.e2e.verify import check_disks_agree, merge_logs, read_disk, to_linearizability_log
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import start_task, until
 

@@ -12,16 +12,16 @@ import asyncio
 import itertools
 import time
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
 
 from kvclient import AsyncClient, DeadlineExceeded, KvError, ResourceExhausted, Unavailable
 from kvclient.types import Event
 
-from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.linearizability.model import Action, Delete, KeyValue, Put, Range, Response
-from tests.e2e.mixed_load import RandomOperations, send_and_record
-from tests.soak.cluster import NODE_IDS, PASSWORD, SoakCluster, retry_until_true
+from tests.e2e.load import MixedLoad, send_and_record
+from tests.soak.cluster import NODE_IDS, PASSWORD, SoakCluster
 from tests.waiting import WAIT_S
 
 _TICK_S = 0.25  # each client starts one operation per tick, all at the same moment so that they conflict
@@ -29,72 +29,51 @@ _LEASE_TTL_S = 3
 _LEASED_PREFIX = b"mixed/leased/"  # the watchers watch "mixed/", which also holds the keys of `RandomOperations`
 
 
-class SoakLoad:
-    """Clients of the user `app`. `counts` tallies operations by outcome, watch events, and leases that have ended."""
+class SoakLoad(MixedLoad):
+    """Clients of the user `app`. `counts` tallies watch events, and leases that have ended."""
 
     def __init__(self, cluster: SoakCluster) -> None:
-        self.recorder = Recorder()
+        super().__init__(cluster, clients_per_node=2, value_bytes=256)
         self.counts: Counter[str] = Counter()
-        self._cluster = cluster
-        self._is_stopping = False
         self._earliest_deletes: dict[bytes, float] = {}  # by key: the earliest time at which it may be deleted
         self._last_revisions: dict[str, int] = {}  # by watcher: the revision of its last event
 
-    async def run(self) -> None:
-        """Run until `stop`, then wait until all leases have ended and the watchers have seen every change."""
+    async def _run(self) -> None:
+        """Run until stopped, then wait until all leases have ended and the watchers have seen every change."""
         async with asyncio.TaskGroup() as group:
             watchers = [
                 group.create_task(self._watch("permanent watcher", events_per_connection=1 << 60)),
                 group.create_task(self._watch("reconnecting watcher", events_per_connection=200)),
             ]
-            clients = [
-                self._read_and_write(i, exactly_once=exactly_once) for i in NODE_IDS for exactly_once in (False, True)
-            ]
-            await asyncio.wait([group.create_task(client) for client in (*clients, self._use_leases())])
-
-            async def is_complete() -> bool:
-                leased = await client.get(_LEASED_PREFIX, prefix=True)
-                return not leased.count and set(self._last_revisions.values()) == {leased.revision}
-
-            async with self._cluster.connect("app") as client:
-                await retry_until_true(is_complete)
+            await asyncio.wait([group.create_task(super()._run()), group.create_task(self._use_leases())])
+            async with asyncio.timeout(WAIT_S), self._connect(1) as client:
+                while True:
+                    with suppress(KvError):
+                        leased = await client.get(_LEASED_PREFIX, prefix=True)
+                        if not leased.count and set(self._last_revisions.values()) == {leased.revision}:
+                            break
+                    await asyncio.sleep(_TICK_S)
             for watcher in watchers:
                 watcher.cancel()
 
-    def stop(self) -> None:
-        self._is_stopping = True
+    def _connect(self, node_id: int, *, exactly_once: bool = True) -> AsyncClient:
+        """Without a session, a client logs in with a password, and stays with its node even during a partition."""
+        options = self._cluster.app_options
+        if exactly_once:
+            return super()._connect(node_id, **options)
+        return AsyncClient(
+            self._cluster.endpoint(node_id), exactly_once=False, user="app", password=PASSWORD, **options
+        )
 
-    def _connect(self, first: int, **options: object) -> AsyncClient:
-        """Return a client of all nodes that tries the node `first` before the others."""
-        return self._cluster.connect("app", sorted(NODE_IDS, key=lambda i: i != first), **options)
-
-    async def _read_and_write(self, node_id: int, *, exactly_once: bool) -> None:
-        """Send random operations.
-
-        A pipelined client uses kvstore's streaming API and fails over. Otherwise the client uses etcd's unary RPCs
-        with a password, and stays with its node even during a partition.
-        """
-        name = f"{'pipelined' if exactly_once else 'unary'}{node_id}"
-        rng, operations = Random(name), RandomOperations(self.recorder, name, value_bytes=256)
-        while not self._is_stopping:
-            async with (
-                self._connect(node_id)
-                if exactly_once
-                else self._cluster.connect("app", [node_id], exactly_once=False, user="app", password=PASSWORD)
-            ) as client:
-                for _ in range(rng.randrange(100, 400)):
-                    await asyncio.sleep(_TICK_S - time.monotonic() % _TICK_S)
-                    if self._is_stopping:
-                        return
-                    outcome = await operations.send_next(client)
-                    self.counts["ok" if isinstance(outcome, Response) else type(outcome).__name__.lower()] += 1
+    def _pauses_s(self, rng: Random) -> Iterator[float]:
+        return (_TICK_S - time.monotonic() % _TICK_S for _ in range(rng.randrange(100, 400)))
 
     async def _use_leases(self) -> None:
         """Attach a new key to each lease and renew it once. Revoke every other lease, and let the rest expire."""
-        async with self._connect(first=1) as client:
+        async with self._connect(1) as client:
             for number in itertools.count():
                 await asyncio.sleep(1)
-                if self._is_stopping:
+                if self._stop.is_set():
                     return
                 key = b"%s%d" % (_LEASED_PREFIX, number)
                 with suppress(KvError):
@@ -114,7 +93,9 @@ class SoakLoad:
         for node_id in itertools.cycle(NODE_IDS):
             with suppress(Unavailable, DeadlineExceeded, ResourceExhausted):
                 async with (
-                    self._connect(node_id, timeout=WAIT_S, exactly_once=False) as client,
+                    super()._connect(
+                        node_id, timeout=WAIT_S, exactly_once=False, **self._cluster.app_options
+                    ) as client,
                     client.watch(
                         "mixed/", prefix=True, start_revision=self._last_revisions[name] + 1, prev_kv=True
                     ) as watch,

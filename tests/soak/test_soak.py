@@ -6,23 +6,28 @@ resource samples and logs in DIR, which pytest empties first:
     pytest tests/soak -s --soak-minutes 60 --basetemp DIR
 """
 
-import asyncio
 import itertools
 import json
+import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 from statistics import median
 
 import pytest
-from kvclient import KvError
+from kvclient import Client, KvError
 
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
+from tests.e2e.clusters import read_output, retry
 from tests.seeds import fresh
 from tests.sim.linearizability.without_logs import check
-from tests.soak.cluster import NODE_IDS, SoakCluster, retry_until_true
+from tests.soak.cluster import NODE_IDS, SoakCluster
 from tests.soak.load import SoakLoad
+from tests.waiting import block_until
 
 pytestmark = NEEDS_NAMESPACES
 
@@ -44,61 +49,52 @@ Sample = dict[int, dict[str, int]]  # by node id and resource
 
 @pytest.mark.timeout(0)  # every wait has its own limit
 @pytest.mark.parametrize("seed", [fresh("soak")])
-async def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config, seed: int):
-    await soak(tmp_path, Random(seed), duration_s=60 * pytestconfig.getoption("--soak-minutes"))
+def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config, seed: int):
+    soak(tmp_path, Random(seed), duration_s=60 * pytestconfig.getoption("--soak-minutes"))
 
 
-async def soak(directory: Path, rng: Random, *, duration_s: float) -> None:
+def soak(directory: Path, rng: Random, *, duration_s: float) -> None:
     """Inject faults for `duration_s`, and each kind at least once."""
-    faults, samples = Counter(), []
-    with private_network(directory) as network:
-        cluster = SoakCluster(directory / "cluster", network, FLAGS)
-        await cluster.set_up()
+    faults = Counter()
+    with private_network(directory) as network, SoakCluster(directory / "cluster", network, FLAGS) as cluster:
+        cluster.add_app_user()
         load, start = SoakLoad(cluster), time.monotonic()
         try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(load.run())
-                sampler = group.create_task(take_samples(cluster, samples, directory / "samples.jsonl"))
+            with load, taking_samples(cluster, directory / "samples.jsonl") as samples:
                 for fault in itertools.cycle(FAULTS):
-                    await wait_for_operations(load, OPERATIONS_BETWEEN_FAULTS)
+                    load.wait_for_progress(requests=OPERATIONS_BETWEEN_FAULTS)
                     elapsed_s = time.monotonic() - start
                     if elapsed_s >= duration_s and fault in faults:
                         break
-                    print(f"\n{elapsed_s:5.0f} s  {dict(load.counts)}  node 1: {samples[-1][1]}", flush=True)
-                    await inject(cluster, fault, rng, duration_s=rng.uniform(FAULT_S / 2, FAULT_S))
+                    print(
+                        f"\n{elapsed_s:5.0f} s  {load.acknowledged} operations  node 1: {samples[-1].get(1)}",
+                        flush=True,
+                    )
+                    inject(cluster, fault, rng, duration_s=rng.uniform(FAULT_S / 2, FAULT_S))
                     faults[fault] += 1
-                sampler.cancel()
-                load.stop()
         finally:
             history = load.recorder.history()
             history.save(directory / "history.txt")
-        await check_replicas_agree(cluster)
+        cluster.wait_voting()
+        check_replicas_agree(cluster)
 
     verdict = check(history)
-    print(f"{elapsed_s:.0f} s, faults: {dict(faults)}, operations: {dict(load.counts)}")
+    print(f"{elapsed_s:.0f} s, faults: {dict(faults)}, {dict(load.counts)}")
+    print(f"operations: {load.acknowledged} acknowledged, {load.errors.total()} failed or unknown")
     print(f"linearizability of {directory}/history.txt: {verdict}")
     growing = find_growth(samples)
     assert verdict.ok
     assert not growing
     assert load.counts["ended leases"], "the load never saw a key deleted with its lease"
-    assert load.counts["ok"] > load.counts["failed"] + load.counts["unknown"]
-    assert not [host.log for host in cluster.hosts.values() if "Traceback" in host.log.read_text()]
+    assert load.acknowledged > load.errors.total()
+    assert not [cluster.log_path(i) for i in NODE_IDS if "Traceback" in read_output(cluster, i)]
 
 
-async def wait_for_operations(load: SoakLoad, count: int) -> None:
-    target = load.counts["ok"] + count
-
-    async def is_reached() -> bool:
-        return load.counts["ok"] >= target
-
-    await retry_until_true(is_reached)
-
-
-async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: float) -> None:
+def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: float) -> None:
     """Inject one of `FAULTS`, more often than not into the leader. Then repair it and let all nodes catch up."""
     node_id = rng.choice(NODE_IDS[1:] if fault.startswith(("kill", "replace")) else NODE_IDS)
     leader = rng.choice([node_id, 1])
-    await cluster.move_leader(leader)
+    cluster.move_leader(leader)
     print(f"{time.strftime('%T')} {fault}: node {node_id} for {duration_s:.0f} s, leader {leader}", flush=True)
 
     outgoing = [(node_id, i) for i in NODE_IDS if i != node_id]
@@ -114,42 +110,52 @@ async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: f
     for i in killed:
         cluster.kill(i)
     for link in cut:
-        await asyncio.to_thread(cluster.drop_packets, *link)
-    if fault == "replace":
-        cluster.wipe(node_id)
-    await asyncio.sleep(duration_s)
+        cluster.drop_packets(*link)
+    time.sleep(duration_s)
     if fault == "isolate":  # shows that the partition is real
         # A read through the isolated node must fail. `exactly_once=False` sends it as a plain unary RPC.
-        async with cluster.connect("app", [node_id], exactly_once=False, timeout=0.5) as client:
-            with pytest.raises(KvError):
-                await client.get("mixed/0")  # any key that the user "app" may read
+        client = Client(cluster.endpoint(node_id), exactly_once=False, timeout=0.5, **cluster.app_options)
+        with client, pytest.raises(KvError):
+            client.get("mixed/0")  # any key that the user "app" may read
     for link in cut:
-        await asyncio.to_thread(cluster.stop_dropping_packets, *link)
+        cluster.stop_dropping_packets(*link)
     for i in killed:
-        cluster.start(i)
-    await cluster.wait_voting()
+        (cluster.replace if fault == "replace" else cluster.restart)(i)
+    cluster.wait_voting()
 
 
-async def check_replicas_agree(cluster: SoakCluster) -> None:
-    async def compare() -> bool:
-        hashes = await root.maintenance.hash_kv()
+def check_replicas_agree(cluster: SoakCluster) -> None:
+    def compare() -> bool:
+        hashes = root.maintenance.hash_kv()
         if any(h.error for h in hashes) or len({(h.revision, h.compact_revision) for h in hashes}) > 1:
             return False
         print(*hashes, sep="\n")
         assert len({h.hash for h in hashes}) == 1
-        assert not await root.maintenance.alarms()
+        assert not root.maintenance.alarms()
         return True
 
-    async with cluster.connect("root") as root:
-        await retry_until_true(compare)
+    with Client(cluster.endpoints, **cluster.client_options) as root:
+        block_until(lambda: retry(compare))
 
 
-async def take_samples(cluster: SoakCluster, samples: list[Sample], path: Path) -> None:
-    with path.open("w") as file:
-        while True:
+@contextmanager
+def taking_samples(cluster: SoakCluster, path: Path) -> Iterator[list[Sample]]:
+    """Yield a list to which a thread adds the nodes' resource usage, which it also writes to `path`."""
+    samples, stop = [], threading.Event()
+
+    def take_samples() -> None:
+        while not stop.is_set():
             samples.append(cluster.resource_usage())
             print(json.dumps({"time": round(time.time()), "nodes": samples[-1]}), file=file, flush=True)
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            stop.wait(SAMPLE_INTERVAL_S)
+
+    with path.open("w") as file, ThreadPoolExecutor(1) as pool:
+        sampler = pool.submit(take_samples)
+        try:
+            yield samples
+        finally:
+            stop.set()
+        sampler.result()
 
 
 def find_growth(samples: list[Sample]) -> list[str]:

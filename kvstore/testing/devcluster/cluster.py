@@ -67,8 +67,6 @@ class LocalCluster(Cluster):
         server_command: The program that each node runs.
     """
 
-    _spawn = staticmethod(processes.spawn)
-
     def __init__(
         self,
         data_dir: Path,
@@ -202,11 +200,14 @@ class LocalCluster(Cluster):
             flag = "--" + name.replace("_", "-")
             flags += [flag] * value if isinstance(value, bool) else [flag, str(value)]
         state.processes[node_id] = self._spawn(
+            node_id,
             [*state.server_command, *flags, *state.server_flags],
-            log=self.log_path(node_id),
-            environment={"KV_PARTITIONS_FILE": str(self.data_dir / "partitions"), **state.environment, **environment},
+            {"KV_PARTITIONS_FILE": str(self.data_dir / "partitions"), **state.environment, **environment},
         )
         self._save()  # after each node, so that a failure leaves no untracked process
+
+    def _spawn(self, node_id: int, command: list[str], environment: Mapping[str, str]) -> Process:
+        return processes.spawn(command, log=self.log_path(node_id), environment=environment)
 
     def _stop_node(self, node_id: int, *, gracefully: bool) -> None:
         if (process := self._state.processes.get(node_id)) is not None:

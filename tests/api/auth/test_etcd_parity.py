@@ -137,7 +137,7 @@ async def test_access_control_differs_from_etcd_only_as_documented(seed, count):
     generator, client, outcomes, unexplained = RandomRequests(seed), DirectClient(), Counter(), {}
     with (
         etcd(*ETCD_FLAGS) as process,
-        socket.create_connection(process.endpoint.split(":"), WAIT_S) as sock,
+        socket.create_connection(process.endpoint(1).split(":"), WAIT_S) as sock,
         sock.makefile("rwb") as connection,
     ):
         reference = EtcdClient(connection)

@@ -57,12 +57,12 @@ def test_revoked_lease_raises_lease_lost(client):
 def test_lease_expires_locally_when_server_is_down(connect, real_etcd):
     def work() -> None:
         with client.lease(TTL_S) as lease:
-            real_etcd.kill()
+            real_etcd.kill(1)
             time.sleep(TTL_S)  # the last renewal was requested before the kill; oversleeping is harmless
             assert not lease.is_held
             assert lease.wait_until_lost()
 
-    client = connect(real_etcd.endpoint)
+    client = connect(real_etcd.endpoint(1))
     with pytest.raises(LeaseLost, match="keep-alive failed"):
         work()
 

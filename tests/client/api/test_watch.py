@@ -79,7 +79,7 @@ def test_prev_kv_and_filters(client):
 @pytest.mark.needs("etcd")
 def test_progress_notifications_advance_the_revision(connect, real_etcd):
     """The etcd fixture sends progress notifications every 100 ms."""
-    client = connect(real_etcd.endpoint)
+    client = connect(real_etcd.endpoint(1))
     with client.watch("a") as watch:
         client.put("b", "1")
         last = client.put("b", "2")
@@ -122,13 +122,14 @@ def test_closing_the_client_fails_its_watches(client):
 
 @pytest.mark.needs("etcd")
 def test_watch_resumes_after_crash_without_gap_or_duplicate(connect, real_etcd):
-    client, writer = connect(real_etcd.endpoint), connect(real_etcd.endpoint, timeout=20.0)
+    client, writer = connect(real_etcd.endpoint(1)), connect(real_etcd.endpoint(1), timeout=20.0)
     with client.watch("n/", prefix=True) as watch:
         for revision in (2, 4):
             writer.put("n/before", "")
             assert next(watch).revision == revision
-            real_etcd.kill()
-            real_etcd.start()
+            real_etcd.kill(1)
+            real_etcd.restart(1)
+            real_etcd.wait_serving()
             writer.put("n/after", "")
             assert next(watch).revision == revision + 1
 

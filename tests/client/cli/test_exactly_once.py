@@ -74,9 +74,9 @@ def test_write_is_applied_once_if_the_leader_dies_before_it_answers(monkeypatch,
 @pytest.mark.needs("etcd")
 @pytest.mark.release("parity")
 def test_write_works_against_etcd(monkeypatch, real_etcd, write):
-    with Client(real_etcd.endpoint, timeout=WAIT_S) as client:
+    with Client(real_etcd.endpoint(1), timeout=WAIT_S) as client:
         prepare(client)
-        run_and_check(CliRunner(monkeypatch, KV_ENDPOINTS=real_etcd.endpoint), client, write)
+        run_and_check(CliRunner(monkeypatch, KV_ENDPOINTS=real_etcd.endpoint(1)), client, write)
 
 
 def sessions_of_clients(cluster: InProcessCluster) -> list[int]:

@@ -239,4 +239,4 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
     monkeypatch.setattr(grpc, "PROBE_AFTER_S", 0)
     monkeypatch.setattr(grpc, "PROBE_TIMEOUT_S", WAIT_S)
     with etcd("--max-concurrent-streams=4", "--experimental-watch-progress-notify-interval=1h") as process:
-        asyncio.run(scenario(process.endpoint))
+        asyncio.run(scenario(process.endpoint(1)))

@@ -58,7 +58,7 @@ def tls_endpoint(request, certs, tmp_path_factory) -> Iterator[str]:
     ]
     if request.param == "etcd":
         with etcd(*flags, **tls_options(certs)) as process:
-            yield process.endpoint
+            yield process.endpoint(1)
         return
     cluster = LocalCluster(
         tmp_path_factory.mktemp("data"), nodes=1, base_port=free_base_port(nodes=1), server_flags=flags

@@ -21,19 +21,13 @@ from kvstore.paxos.types import AcceptorId, PaxosConfig, ProposalId, ReadId, Slo
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos
+from tests.scripted import Packet, ScriptedCluster
 
 T = TypeVar("T")
 
 ELECTION_TIMEOUT_S = 1.0  # the default of PaxosConfig
 _CATCH_UP_ENTRIES_MAX = 16  # in one reply to a lagging node
 _ROUNDING_MARGIN_S = 1e-9  # ensures that a deadline is reached despite floating-point error
-
-
-@dataclass(frozen=True, slots=True)
-class Packet:
-    sender: AcceptorId
-    to: AcceptorId
-    message: Message
 
 
 @dataclass(slots=True)
@@ -63,8 +57,8 @@ class Node:
         return self.disk.meta.truncated_prefix.first_slot
 
 
-class Cluster:
-    """`Paxos` instances with in-memory logs. Messages wait in `network` until the test delivers them.
+class Cluster(ScriptedCluster):
+    """`Paxos` instances with in-memory logs.
 
     `non_members` run outside the initial configuration, and `settings` go to every node's `PaxosConfig`.
     """
@@ -86,12 +80,10 @@ class Cluster:
         self.nodes: dict[AcceptorId, Node] = {}
         self.rng = Random(seed)
         self.now = 0.0
-        self.network: list[Packet] = []
-        self.blocked: set[tuple[AcceptorId, AcceptorId]] = set()
-        self.sent: list[Packet] = []
         for node_id in (*self.initial_configuration.members, *map(AcceptorId, non_members)):
             config = PaxosConfig(acceptor_id=node_id, **settings)  # type: ignore[arg-type]
             self.nodes[node_id] = Node(config)
+        super().__init__(self.nodes)
         self.checker = ConsensusChecker(
             InvariantTracker(),
             self.nodes,
@@ -123,9 +115,6 @@ class Cluster:
     def applied_values(self, node_id: int) -> list[Value]:
         """Return the values that the node has applied, from slot 0."""
         return [self.checker.decided[Slot(slot)] for slot in range(self.nodes[AcceptorId(node_id)].applied_end)]
-
-    def sent_by(self, node_id: int, kind: type[T]) -> list[T]:
-        return [packet.message for packet in self.sent if packet.sender == node_id and isinstance(packet.message, kind)]
 
     # Single events
 
@@ -194,11 +183,9 @@ class Cluster:
                 persisted += self.complete_log_write(node_id)
         return persisted > 0
 
-    def deliver(self, index: int = 0) -> None:
-        """Deliver one message unless its link is blocked or its receiver is down."""
-        packet = self.network.pop(index)
+    def _arrive(self, packet: Packet) -> None:
         node = self.nodes.get(packet.to)
-        if node is None or node.instance is None or (packet.sender, packet.to) in self.blocked:
+        if node is None or node.instance is None:
             return
         self.receive(packet.sender, packet.to, packet.message)
         if isinstance(packet.message, SnapshotOffer):
@@ -206,7 +193,7 @@ class Cluster:
 
     def step(self) -> bool:
         """Deliver one message or, if there is none, complete one log write per node. Return False if idle."""
-        if not self.network:
+        if not self.in_flight:
             return self.complete_one_log_write_per_node()
         self.deliver()
         return True
@@ -259,21 +246,6 @@ class Cluster:
     def link_lost(self, node_id: int, peer: int) -> None:
         self.call(AcceptorId(node_id), lambda paxos: paxos.on_link_lost(AcceptorId(peer), self.now))
 
-    def block(self, one: int, other: int) -> None:
-        """Drop all messages between two nodes."""
-        self.blocked |= {(AcceptorId(one), AcceptorId(other)), (AcceptorId(other), AcceptorId(one))}
-
-    def unblock(self, one: int, other: int) -> None:
-        self.blocked -= {(AcceptorId(one), AcceptorId(other)), (AcceptorId(other), AcceptorId(one))}
-
-    def isolate(self, node_id: int) -> None:
-        for other in self.nodes:
-            if other != node_id:
-                self.block(node_id, other)
-
-    def heal(self) -> None:
-        self.blocked.clear()
-
     # Running many events
 
     def call(self, node_id: AcceptorId, action: Callable[[Paxos], T]) -> T:
@@ -288,30 +260,17 @@ class Cluster:
         If `working_disks` is given, only the writes of those nodes complete.
         """
         for _ in range(steps_max):
-            if self.network:
+            if self.in_flight:
                 self.deliver(0)
             elif not self.complete_one_log_write_per_node(among=working_disks):
                 return
-        raise AssertionError(f"still busy after {steps_max} steps: {self.network[:5]}")
+        raise AssertionError(f"still busy after {steps_max} steps: {self.in_flight[:5]}")
 
-    def run(self, seconds: float, *, time_step_min_s: float = 0.001) -> None:
-        """Run for `seconds` with zero network and disk latency."""
-        end = self.now + seconds
-        self.run_until_idle()
-        while self.now < end:
-            deadlines = [self.paxos(n).next_deadline() for n in self.up]
-            soonest = min(deadlines, default=end)
-            self.pass_time(min(max(soonest - self.now, time_step_min_s), max(end - self.now, 0.0) + _ROUNDING_MARGIN_S))
-            self.run_until_idle()
+    def _deadlines(self) -> list[float]:
+        return [self.paxos(n).next_deadline() for n in self.up]
 
-    def run_until(self, condition: Callable[[], bool], *, within_s: float) -> float:
-        """Run until `condition` holds and return the elapsed time."""
-        start = self.now
-        self.run_until_idle()
-        while not condition():
-            assert self.now - start < within_s, f"condition not met within {within_s} s"
-            self.run(0.02)
-        return self.now - start
+    def _advance_to(self, now: float) -> None:
+        self.pass_time(now - self.now + _ROUNDING_MARGIN_S)
 
     def elect(self, node_id: int) -> None:
         """Make the node the leader of a healthy cluster that has none."""
@@ -356,10 +315,8 @@ class Cluster:
             self._send(node_id, read.requester, reply)
 
     def _send(self, sender: AcceptorId, to: AcceptorId, message: Message) -> None:
-        assert to != sender
         self.checker.on_send(sender, message)
-        self.network.append(Packet(sender, to, message))
-        self.sent.append(self.network[-1])
+        self.send(sender, to, message)
 
     def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that the node's state machine would hold: the current one and any upcoming ones.

@@ -60,7 +60,7 @@ def test_catch_up_from_snapshot() -> None:
 
 def test_catch_up_from_follower_if_leader_is_unreachable() -> None:
     cluster = lagging_cluster(10)
-    cluster.blocked.add((node(3), node(1)))  # One-way: node 3 still receives heartbeats.
+    cluster.blocked_links.add((node(3), node(1)))  # One-way: node 3 still receives heartbeats.
     cluster.run(1.5)
     assert cluster.applied_values(3) == cluster.applied_values(2)
     assert cluster.applied_values(3) != []
@@ -115,7 +115,7 @@ def test_unavailable_slots_cause_no_message_loop() -> None:
     cluster.propose(1, b"v")
     while not cluster.checker.decided:
         assert cluster.step()
-    cluster.network.clear()  # drops the messages in flight
+    cluster.in_flight.clear()  # drops the messages in flight
     # This unsolicited message from node 3 to node 2 serves only to carry `decided_end`.
     cluster.receive(3, 2, pre_vote_grant(pre_vote_id=99, decided_end=9))
     cluster.crash(node(1))
@@ -242,8 +242,8 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
     cluster.heal()
     cluster.transfer_leadership(1, target=3)
     while cluster.leaders() != [3]:
-        assert cluster.complete_one_log_write_per_node() or cluster.network
-        if cluster.network:
+        assert cluster.complete_one_log_write_per_node() or cluster.in_flight
+        if cluster.in_flight:
             cluster.deliver()
     cluster.propose(3, b"next")
     cluster.run(0.5)

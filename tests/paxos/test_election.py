@@ -269,11 +269,11 @@ def test_large_promise_is_paged() -> None:
     cluster.isolate(3)
     for number in range(10):
         cluster.propose(1, b"%d" % number)
-    while any(isinstance(p.message, Accept) for p in cluster.network):
+    while any(isinstance(p.message, Accept) for p in cluster.in_flight):
         cluster.deliver()
     cluster.complete_log_write(node(2))
     cluster.crash(node(1))
-    cluster.network.clear()
+    cluster.in_flight.clear()
     cluster.heal()
     cluster.sent.clear()
     cluster.run_until(lambda: bool(cluster.leaders()), within_s=4.0)
@@ -327,11 +327,11 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
     cluster.run_until_idle()
     for number in range(60):
         cluster.propose(1, b"%d" % number)
-    for _ in range(len(cluster.network)):
+    for _ in range(len(cluster.in_flight)):
         cluster.deliver()
     while cluster.complete_one_log_write_per_node():
         pass
-    cluster.network.clear()
+    cluster.in_flight.clear()
     for node_id in cluster.up:
         cluster.crash(node_id)
         cluster.restart(node_id)
@@ -341,7 +341,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
         # One round trip for each of the 60 pages, plus a few election timeouts.
         assert cluster.now - start < 60 * 2 * 0.05 + 8.0, "no leader was elected"
         cluster.pass_time(0.05)  # message latency
-        for _ in range(len(cluster.network)):
+        for _ in range(len(cluster.in_flight)):
             cluster.deliver()
         cluster.complete_one_log_write_per_node()
     assert cluster.now - start > 4.0, "phase 1 should span several election timeouts"

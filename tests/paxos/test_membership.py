@@ -205,7 +205,7 @@ def test_replace_all_voters_under_load() -> None:
         write_slots(10)
     for old_voter in (1, 2, 3):
         cluster.crash(node(old_voter))
-    cluster.network.clear()
+    cluster.in_flight.clear()
     cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
     write_slots(3)
     assert cluster.leader() in {4, 5, 6}

@@ -19,7 +19,7 @@ def hubs(nodes: list[AcceptorId], up: Links) -> list[AcceptorId]:
 def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
     """Block every link that is not `up`, and check that a new slot is decided in time."""
     nodes = list(cluster.nodes)
-    cluster.blocked = {(a, b) for a in nodes for b in nodes if a != b and (a, b) not in up}
+    cluster.blocked_links = {(a, b) for a in nodes for b in nodes if a != b and (a, b) not in up}
     start = cluster.now
     tries = 0
     # The checker observes all nodes. Its `decided_end` is the first slot that none of them has decided.

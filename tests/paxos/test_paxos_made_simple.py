@@ -183,12 +183,12 @@ def test_new_leader_discovers_value_chosen_but_never_learned() -> None:
     cluster = Cluster((1, 2, 3))
     cluster.elect(1)
     cluster.propose(1, b"v")
-    while any(isinstance(p.message, Accept) for p in cluster.network):
+    while any(isinstance(p.message, Accept) for p in cluster.in_flight):
         cluster.deliver()
     cluster.complete_log_write(node(2))
     cluster.complete_log_write(node(3))
     cluster.crash(node(1))
-    cluster.network.clear()
+    cluster.in_flight.clear()
     assert cluster.checker.chosen == {slot(0): payload("v")}
     assert cluster.checker.decided == {}
     cluster.run_until(lambda: cluster.applied_values(2) == cluster.applied_values(3) == [payload("v")], within_s=4.0)
@@ -239,7 +239,7 @@ def test_proposal_numbers_increase_across_restarts() -> None:
         seen.add(own_ballot)
         for node_id in (1, 2, 3):
             cluster.crash(node(node_id))
-        cluster.network.clear()
+        cluster.in_flight.clear()
         for node_id in (1, 2, 3):
             cluster.restart(node(node_id))
 

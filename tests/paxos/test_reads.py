@@ -128,9 +128,9 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
         for n in (2, 3):
             cluster.complete_log_write(node(n))
         cluster.complete_log_write(node(1))
-        index = next(i for i, p in enumerate(cluster.network) if isinstance(p.message, Accept | Accepted))
+        index = next(i for i, p in enumerate(cluster.in_flight) if isinstance(p.message, Accept | Accepted))
         cluster.deliver(index)
-    cluster.network.clear()
+    cluster.in_flight.clear()
     cluster.isolate(2)
     cluster.isolate(3)
     cluster.run_until(lambda: cluster.paxos(1).proposal_capacity > 0, within_s=0.9)
@@ -171,7 +171,7 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
         cluster.complete_log_write(node(2))
         cluster.deliver()
     cluster.pass_time(0.1)
-    while cluster.network:
+    while cluster.in_flight:
         cluster.deliver()
     assert cluster.nodes[node(2)].applied_end == 3
     cluster.crash(node(1))
@@ -180,11 +180,11 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
         cluster.pass_time(0.1)
         cluster.complete_log_write(node(1))
     # Drop the Prepares, so that node 1 cannot learn of slot 2 from a promise.
-    cluster.network[:] = [p for p in cluster.network if not isinstance(p.message, Prepare)]
+    cluster.in_flight[:] = [p for p in cluster.in_flight if not isinstance(p.message, Prepare)]
     read = cluster.read(1)
     while cluster.nodes[node(1)].applied_end < 3:
-        cluster.network[:] = [p for p in cluster.network if not isinstance(p.message, Prepare)]
-        if cluster.network:
+        cluster.in_flight[:] = [p for p in cluster.in_flight if not isinstance(p.message, Prepare)]
+        if cluster.in_flight:
             cluster.deliver()
         else:
             cluster.pass_time(0.1)

@@ -8,8 +8,7 @@ An *iteration* is one pass of a node's main loop, and its *steps* are the I/O th
 """
 
 import sqlite3
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from math import inf
 from random import Random
 from typing import assert_never, cast
@@ -20,10 +19,10 @@ from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.effects import LeadershipChanged, Role
-from kvstore.paxos.messages import Accept, Message
+from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.messages import Forward, ReplicaMessage
+from kvstore.replica.messages import Forward
 from kvstore.replica.requests.write_queue import Write
 from kvstore.replica.steps import (
     ClientResponse,
@@ -53,6 +52,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.events import Trace
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, Result
+from tests.scripted import Packet, ScriptedCluster
 
 REQUEST_TO_LEADER_RETRY_S = 0.3
 
@@ -70,13 +70,6 @@ def session_put(session: int, sequence: int, key: str, value: str = "") -> Entry
     entry = put(key, value)
     entry.session, entry.sequence = session, sequence
     return entry
-
-
-@dataclass(frozen=True, slots=True)
-class Packet:
-    sender: NodeId
-    to: NodeId
-    message: Message | ReplicaMessage
 
 
 class _SharedClock(Clock):
@@ -227,7 +220,7 @@ class Member(Machine):
         return kvs[0].version if kvs else 0
 
 
-class Cluster:
+class Cluster(ScriptedCluster):
     def __init__(
         self,
         size: int = 3,
@@ -244,16 +237,10 @@ class Cluster:
         """
         self.rng = Random(seed)
         self.scheduler = Scheduler()
-        self.in_flight: list[Packet] = []
-        self.held: list[Packet] = []
-        self.hold_if: Callable[[Packet], bool] = lambda _: False
-        """Selects the messages to delay in `held` until `release_held_messages`."""
-        self.blocked_links: set[tuple[NodeId, NodeId]] = set()
         self.stalled_disks: set[NodeId] = set()
         """Nodes whose disk writes do not complete."""
-        self.sent: list[Packet] = []
-        """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
+        super().__init__(nodes)
         paxos_config = PaxosConfig(acceptor_id=nodes[0], **(paxos or {}))  # type: ignore[arg-type]
         # `reconfig_delay_slots` is the number of slots after which a decided membership change takes effect.
         self.info = bootstrapped_cluster(
@@ -309,49 +296,20 @@ class Cluster:
         if replace_database_with is not None:
             member.state_file.overwrite(replace_database_with)
 
-    def isolate(self, node_id: int) -> None:
-        for other in self.members:
-            if other != node_id:
-                self.blocked_links |= {(NodeId(node_id), other), (other, NodeId(node_id))}
-
-    def heal(self) -> None:
-        self.blocked_links.clear()
-
-    def release_held_messages(self) -> None:
-        """Put the held messages back in flight, in order, and stop holding."""
-        self.hold_if = lambda _: False
-        self.in_flight, self.held = self.held + self.in_flight, []
-
     def run_loop_iteration(self, node_id: int) -> list[Step]:
         """Report completed log writes to a node and run one iteration."""
         return self[node_id].run_loop_iteration(stalled=node_id in self.stalled_disks)
 
-    def deliver(self) -> bool:
-        """Deliver, hold or drop the oldest message in flight. Return False if there is none."""
-        if not self.in_flight:
-            return False
-        packet = self.in_flight.pop(0)
-        if self.hold_if(packet):
-            self.held.append(packet)
-        elif (packet.sender, packet.to) not in self.blocked_links and self.members[packet.to].is_up:
+    def _arrive(self, packet: Packet) -> None:
+        if self[packet.to].is_up:
             self.receive(packet)
-        return True
-
-    def deliver_all(self) -> None:
-        while self.deliver():
-            pass
 
     def receive(self, packet: Packet) -> None:
         """Deliver a message now, ignoring holds and partitions."""
         self.consensus.on_receive(packet.to, packet.sender, packet.message)
         self[packet.to].replica.receive(packet.sender, packet.message, self.now)
 
-    # The network interface that the simulator's nodes call
-
-    def send(self, sender: NodeId, to: NodeId, message: Message | ReplicaMessage, **_: object) -> None:
-        assert to != sender
-        self.in_flight.append(Packet(sender, to, message))
-        self.sent.append(self.in_flight[-1])
+    # The network interface that the simulator's nodes call, beside `send`
 
     def reconnect(self) -> None:
         """Do nothing: `start` connects a node at once."""
@@ -384,20 +342,11 @@ class Cluster:
                 return
         raise AssertionError(f"still busy: {self.in_flight[:5]}")
 
-    def run(self, seconds: float) -> None:
-        end = self.now + seconds
-        self.run_until_idle()
-        while self.now < end:
-            deadlines = [member.replica.next_deadline() for member in self.up]
-            self.scheduler.now = min(max(min(deadlines, default=end), self.now + 0.001), end)
-            self.run_until_idle()
+    def _deadlines(self) -> list[float]:
+        return [member.replica.next_deadline() for member in self.up]
 
-    def run_until(self, done: Callable[[], bool], *, within_s: float = 10.0) -> None:
-        started_at = self.now
-        self.run_until_idle()
-        while not done():
-            assert self.now - started_at < within_s, f"not within {within_s} s"
-            self.run(0.02)
+    def _advance_to(self, now: float) -> None:
+        self.scheduler.now = now
 
     # Set-up and inspection
 
@@ -438,10 +387,6 @@ class Cluster:
         request_id = member.replica.writes.add(entry)
         self.run_until(lambda: request_id in member.results)
         return member.results[request_id]
-
-    def sent_messages(self, kind: type) -> list[Packet]:
-        """Return all messages of this type sent so far."""
-        return [packet for packet in self.sent if isinstance(packet.message, kind)]
 
     def converged(self) -> bool:
         """Return whether all running replicas have applied equally many slots and have the same state hash."""

@@ -13,7 +13,6 @@ from kvstore.sim.engine.disk import FREE_MIN_BYTES
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.events import SnapshotInstalled
-from tests.replica.membership.cluster import Cluster
 from tests.sim.helpers import (
     any_follower,
     collect_events,
@@ -23,6 +22,15 @@ from tests.sim.helpers import (
     wait_for_election,
     wait_until_caught_up,
     write,
+)
+from tests.sim.membership import (
+    admit,
+    empty_node,
+    put_key,
+    request_change,
+    voter_ids,
+    wait_for_exit,
+    world_with_spares,
 )
 
 KEYS = 150  # several frames of a simulated snapshot, and several times the slots that a log retains
@@ -244,18 +252,18 @@ def test_node_without_room_says_so_and_waits_for_room(has_state: bool, fills_up_
 
 @pytest.mark.parametrize("learns_from", ["--join", "a member that dials it"])
 def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(learns_from: str) -> None:
-    cluster = Cluster(1)
-    cluster.put()
-    joiner = cluster.empty_node(2)
-    cluster.admit(joiner, is_learner=True)
-    cluster.admit(cluster.empty_node(3))
-    cluster[3].start()
-    wait(cluster, lambda: cluster.voters() == [1, 3])
-    cluster.change(RemoveMember(1), via=3)
-    cluster.wait_for_exit(1)
+    world = world_with_spares(1)
+    put_key(world)
+    joiner = empty_node(world, 2)
+    admit(world, joiner, is_learner=True)
+    admit(world, empty_node(world, 3))
+    world.machines[3].start()
+    wait(world, lambda: voter_ids(world) == [1, 3])
+    request_change(world, RemoveMember(1), via=3)
+    wait_for_exit(world, 1)
     if learns_from == "--join":
         joiner.set_join_flag(3)
-        cluster[3].process.peer_machines.clear()  # as if the joiner had moved to another address
+        world.machines[3].process.peer_machines.clear()  # as if the joiner had moved to another address
     joiner.start()
-    wait(cluster, lambda: joiner.state is ProcessState.RUNNING)
+    wait(world, lambda: joiner.state is ProcessState.RUNNING)
     assert joiner.store.get(b"key")[0] == b"value"

@@ -19,7 +19,8 @@ from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.leases import Renewals
 from kvstore.replica.steps import LeasesRenewed
 from kvstore.state.leases import TICK_MS, lifetime_ms
-from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, Packet, put, replica_config
+from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, put, replica_config
+from tests.scripted import Packet
 
 TTL_S = 10
 LIFETIME_S = lifetime_ms(TTL_S) / 1000

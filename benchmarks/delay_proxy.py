@@ -1,7 +1,8 @@
 """A TCP proxy that simulates network latency: `python -m benchmarks.delay_proxy ROUND_TRIP_MS PORT:TARGET_PORT...`.
 
-It shares the processor with the nodes that are measured, so it uses plain sockets, which cost less than asyncio's
-streams. Sends block: a node that does not read delays all connections.
+It shares the processor with the nodes that are measured, so it uses plain sockets. The tests' `TcpProxy`, which needs
+asyncio for the virtual clock, takes twice the CPU time per message, and that would count against the store that sends
+more messages. Sends block: a node that does not read delays all connections.
 """
 
 import select

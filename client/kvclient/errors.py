@@ -100,16 +100,12 @@ class Compacted(OutOfRange):
     To recover a watch, read the keys again and watch from that read's revision plus one.
 
     Attributes:
-        compact_revision: The oldest available revision if a watch raised the error, otherwise 0.
+        compact_revision: The oldest available revision, or 0 if unknown, as after a read.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str, compact_revision: int = 0) -> None:
         super().__init__(code=code, message=message, endpoint=endpoint)
         self.compact_revision = compact_revision
-
-    def __str__(self) -> str:
-        suffix = f"; the oldest available revision is {self.compact_revision}" if self.compact_revision else ""
-        return super().__str__() + suffix
 
 
 class FutureRevision(OutOfRange):

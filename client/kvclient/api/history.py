@@ -304,7 +304,7 @@ class History(Generic[V]):
         if oldest == 1:
             return base
         message = f"no change of {self._name} can be undone: the history up to revision {oldest} has been compacted"
-        raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
+        raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=oldest)
 
     async def _state_at(self, moment: Moment) -> _State:
         """Find a moment, and raise `Compacted` if none of its values is left, or if one is known to be lost."""
@@ -329,7 +329,9 @@ class History(Generic[V]):
                 f"the value of '{to_printable(lost_keys[0])}' at {_describe(moment)} has been compacted; "
                 f"choose revision {last_put} or later, or a single key"
             )
-            raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
+            raise Compacted(
+                code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=state.read_revision
+            )
         if not self._keys.range_end:
             return state
         return replace(state, gap=HistoryGap(state.revision, state.read_revision, tuple(created_keys)))
@@ -406,4 +408,6 @@ def _unavailable(moment: str, span: RevisionAtResponse, *, is_future: bool, endp
     if span.now_ms:
         start = f"from {format_time(span.oldest_time_ms)} " if span.oldest_time_ms else ""
         message += f", {start}until {format_time(span.now_ms)}"
-    return (FutureRevision if is_future else Compacted)(code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint)
+    if is_future:
+        return FutureRevision(code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint)
+    return Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint, compact_revision=span.oldest_revision)

@@ -102,8 +102,9 @@ class WatchCursor:
             ResourceExhausted: If the events of one revision exceed the server's limit.
         """
         if response.compact_revision:
+            message = f"{COMPACTED}; the oldest available revision is {response.compact_revision}"
             raise Compacted(
-                code=Code.OUT_OF_RANGE, message=COMPACTED, endpoint=endpoint, compact_revision=response.compact_revision
+                code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint, compact_revision=response.compact_revision
             )
         if response.canceled:
             reason = response.cancel_reason or "the server canceled the watch"

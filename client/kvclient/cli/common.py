@@ -19,6 +19,7 @@ from kvclient.cli.credentials import CredentialOptions
 from kvclient.cli.dispatch import move_global_options_first
 from kvclient.cli.sections import SectionedGroup
 from kvclient.errors import (
+    Compacted,
     DeadlineExceeded,
     KvError,
     NotAcquired,
@@ -75,6 +76,8 @@ class Settings:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
         if isinstance(error, PermissionDenied):
             return f"{error}; {denials.describe(self.credentials)}"
+        if isinstance(error, Compacted):
+            return f"{error}; `kv-client history KEY` lists the values that are left"
         # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
         if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)

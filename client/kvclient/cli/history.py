@@ -77,13 +77,23 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 
     The output is a unified diff, in color on a terminal. A MOMENT is a revision, an ISO 8601 time, or a duration ago.
 
+    Without --until, a time whose values have been compacted is replaced by the oldest available revision, with a
+    warning.
+
     \b
     Examples:
       kv-client diff app/limit --since 15m
       kv-client -o json diff --prefix app/ --since 17 --until 20
     """
     check_key(key, prefix=prefix)
-    result = settings.connect().diff(key, since, until, prefix=prefix)
+    client = settings.connect()
+    try:
+        result = client.diff(key, since, until, prefix=prefix)
+    except Compacted as error:
+        if isinstance(since, int) or until is not None or not error.compact_revision:
+            raise
+        result = client.diff(key, error.compact_revision, prefix=prefix)
+        print_error(f"warning: showing only the changes after revision {result.since}, because {error.message}")
     if settings.output == "json":
         render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:

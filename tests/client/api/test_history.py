@@ -200,6 +200,20 @@ def test_good_value_from_before_a_compaction_is_found_and_restored(address, monk
     ]
 
 
+@pytest.mark.parametrize("keys", [["k"], ["--prefix", "k"]])
+def test_diff_since_a_compacted_time_shows_what_is_left_but_rollback_does_not_guess(address, monkeypatch, keys):
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=address)
+    for command in ("put k good", "put other 1", "compaction 3", "put k bad"):
+        cli.ok(*command.split())
+    result = cli("diff", *keys, "--since", "1d")
+    assert (result.code, result.out.splitlines()[2:]) == (0, [b"-good", b"+bad"])
+    assert "revision 3" in result.err
+    for command in ("diff --since 1", "diff --since 2d --until 1d", "rollback --to 1d --yes", "get --rev 2"):
+        result = cli(*command.split(), *keys)
+        assert (result.code, result.out) == (3, b"")
+        assert "kv-client history" in result.err
+
+
 @pytest.fixture
 def address():
     with InProcessCluster(nodes=1) as cluster:

@@ -123,3 +123,20 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
             assert mirror == {"k": b"v"}
             admin.auth.grant_permission("shop", "read", "shop/", prefix=True)
             assert mirror.wait_for(revision)
+
+
+def test_grant_of_a_pattern_names_the_prefix_option(cli):
+    cli.ok("role", "add", "shop")
+    for key in ("shop/*", "shop/"):
+        assert "--prefix shop/" in cli("role", "grant-permission", "shop", "read", key).err
+
+
+@pytest.mark.slow
+def test_denial_names_the_user_and_the_key_but_not_the_password(cli):
+    for name in ("root", "web"):
+        cli.ok("user", "add", name, stdin=b"sesame\n")
+    cli.ok("user", "grant-role", "root", "root")
+    cli.ok("auth", "enable")
+    for command in ("get", "del", "incr", "ls", "edit", "watch", "history", "rollback", "export"):
+        message = error_line(cli(command, "shop/", "--user", "web:sesame").err)
+        assert ("user web" in message, "'shop/'" in message, "sesame" in message) == (True, True, False), message

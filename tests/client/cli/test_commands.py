@@ -52,6 +52,21 @@ def test_put_reads_value_from_stdin(cli):
     assert cli.ok("get", "dash") == b"-\n"
 
 
+def test_raw_prints_the_exact_bytes(cli):
+    for value in (b"v", b"v\n", b"\0" + NONZERO_BYTES):
+        cli.ok("put", "k", "-", stdin=value)
+        assert cli.ok("get", "k", "--raw") == value
+
+
+def test_global_options_stand_anywhere_before_the_double_dash(cli):
+    cli.ok("put", "--", "k", "-ojson")
+    words = ["get", "--prefix", "k"]
+    for option in (["-o", "json"], ["-ojson"], ["--output=json"]):
+        for position in range(len(words) + 1):
+            output = cli.ok(*words[:position], *option, *words[position:])
+            assert json.loads(output)["kvs"][0]["value"] == "-ojson"
+
+
 def test_double_dash_ends_options(cli):
     cli.ok("put", "--", "-k", "--value")
     assert cli.ok("get", "--", "-k") == b"--value\n"
@@ -327,3 +342,14 @@ def test_help_lists_completion_exit_codes_and_environment(cli):
         assert part in text
     for exit_code in (0, 1, 2, 3, 4, 130, 141):
         assert f"\n    {exit_code} " in text
+
+
+@pytest.mark.slow
+def test_watch_runs_its_command_once_per_revision(cli, endpoint):
+    cli.environment["KV_ENDPOINTS"] = endpoint
+    settings = json.dumps(dict.fromkeys(range(200), "v")).encode()
+    cli.ok("import", "--format", "json", "--prefix", "app/", stdin=settings)
+    cli.ok("del", "app/7")
+    script = 'echo $KV_EVENT_REVISION $(wc -l); [ "$KV_EVENT_REVISION" = 2 ] || exit 9'
+    result = cli.run_process("watch", "--prefix", "app/", "--rev", "2", "--per-revision", "--", "sh", "-c", script)
+    assert (result.code, result.out) == (9, b"2 200\n3 1\n")

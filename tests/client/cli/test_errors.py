@@ -95,6 +95,24 @@ def test_txn_syntax_errors(cli, server, text, message):
     assert server.proposed_writes == 0
 
 
+@pytest.mark.parametrize(
+    ("command", "stdin"),
+    [
+        ("put k -", b""),
+        ("txn", b""),
+        ("txn", b"\ndel --prefix ''"),
+        ("del --prefix ''", b""),
+        ("rollback --prefix '' --yes", b""),
+        ("role grant-permission shop readwrite --prefix ''", b""),
+        ("role grant-permission shop readwrite --from-key ''", b""),
+        ("exec --prefix '' -- false", b""),
+        ("edit ''", b""),
+    ],
+)
+def test_unset_variable_or_empty_pipe_writes_nothing(cli, server, command, stdin):
+    assert (cli(*shlex.split(command), stdin=stdin).code, server.proposed_writes) == (2, 0)
+
+
 def test_options_override_environment_variables(monkeypatch, server):
     with unused_endpoint() as unreachable:
         cli = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable, KV_TIMEOUT="0.1")

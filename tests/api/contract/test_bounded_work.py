@@ -171,8 +171,8 @@ async def test_message_full_of_nested_transactions_is_checked_one_at_a_time(oper
 
 
 async def test_user_without_a_role_is_refused_400_000_operations_by_their_number():
-    request = TxnRequest.FromString(b"\x0a\x03\x1a\x01k" * 400_000)
-    request.success.add(request_put=put(b"k"))
+    request = TxnRequest.FromString(txn(failure=[get(b"")]).SerializeToString() * 400_000)
+    request.success.add(request_put=put(b"k", bytes(480_000)))  # a denser message is refused before it is parsed
     async with secured_node() as node:
         await (client := Ways(node.port)).set_up(node)
         for send in (client.unary, client.in_session):

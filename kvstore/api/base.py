@@ -42,7 +42,7 @@ T = TypeVar("T")
 class Deadlines:
     """Timeouts for many concurrent calls, served by one periodic timer.
 
-    One `asyncio.timeout` per call would cost more than everything else that the API does for a put. In exchange, a
+    With `asyncio.timeout`, and a second timer to extend it, a lone get took about a tenth more CPU time. In exchange, a
     call may time out up to `DEADLINE_CHECK_S` late.
 
     `timeout_s` is the server's own limit. It does not apply while `is_busy`, nor for `_BUSY_GRACE_S` afterwards.

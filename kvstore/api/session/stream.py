@@ -187,12 +187,13 @@ class SessionStream:
     def reject(self, sequences: list[int], error: ApiError) -> None:
         """Answer writes that were not proposed."""
         rejection = Rejection(error.code, error.message)
-        self.on_results([(sequence, rejection) for sequence in sequences])
+        self.on_results([(sequence, rejection) for sequence in sequences], is_from_log=False)
 
-    def on_results(self, responses: Sequence[tuple[int, Result]]) -> None:
+    def on_results(self, responses: Sequence[tuple[int, Result]], *, is_from_log: bool = True) -> None:
         """Buffer the results of writes, given as (sequence number, result)."""
         for sequence, result in responses:
-            if (write := self._pending.get(sequence)) is not None:
+            # A late result for an earlier stream must not end a retry that is still in the pipeline.
+            if (write := self._pending.get(sequence)) is not None and (write.is_submitted or not is_from_log):
                 self._untrack(write)
                 write.record(result)
                 if write.ticket is not None:

@@ -19,6 +19,7 @@ from kvstore.api.errors import TooManyRequests
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
+from kvstore.callers.write_window import WriteWindow
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.helpers import stream_of
@@ -418,3 +419,22 @@ async def test_unread_errors_hold_back_further_reads(monkeypatch, replica, read_
         await asyncio.sleep(0.01)
         for _ in range(3):
             assert len((await client.receive()).reads) == 1
+
+
+async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_in_the_window(replica, monkeypatch):
+    """A result can wait behind a long slot while its client resumes the session and repeats the write."""
+    enter_window, tickets = SessionService.enter_window, []
+
+    async def enter_after_late_result(*arguments):
+        (deliver,) = replica.session_callbacks.values()
+        deliver([(1, result)])
+        tickets.append(await enter_window(*arguments))
+        return tickets[-1]
+
+    monkeypatch.setattr(SessionService, "enter_window", enter_after_late_result)
+    monkeypatch.setattr(WriteWindow, "leave", lambda _window, ticket, **_: tickets.remove(ticket))
+    async with open_session(replica) as client:
+        (result,) = replica.apply_all([write := client.entry(1, put=put(b"k"))])
+        client.send(write)
+        assert (await client.receive()).put_revisions == [2]
+    assert not tickets

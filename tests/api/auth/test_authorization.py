@@ -113,8 +113,11 @@ async def test_session_ignores_a_claimed_identity():
         for sequence, claim in enumerate((INTERNAL_PRINCIPAL, node.store.auth.users["root"].id), start=1):
             batch = await exchange(stream, session_put(sequence, b"b/1", principal=claim))
             assert [write.error.message for write in batch.writes] == [DENIED]
+        # A permitted write is checked again when it is applied, and its author is recorded.
+        await exchange(stream, session_put(3, b"a/1", principal=INTERNAL_PRINCIPAL))
+        assert node.proposed[-1].principal == node.store.auth.users["alice"].password_id
         # Only the leader may propose `update_leases`.
-        smuggled = ClientBatch(entries=[Entry(session=1, sequence=3, update_leases={"expire": [7]})])
+        smuggled = ClientBatch(entries=[Entry(session=1, sequence=4, update_leases={"expire": [7]})])
         assert "unsupported" in await outcome_of(exchange(stream, smuggled))
 
 

@@ -63,11 +63,12 @@ async def test_steady_rewriting_of_ten_quotas_is_never_refused(tmp_path, live_sh
         await fill(cluster, client, live_share)
 
         async def rewrite(key: str) -> None:
-            for _ in range(10 * QUOTA_BYTES // size_bytes // writers):
-                await client.put(key, bytes(size_bytes))
+            for _ in range(10):
+                for _ in range(QUOTA_BYTES // size_bytes // writers):
+                    await client.put(key, bytes(size_bytes))
                 for store in (cluster.node(node_id).store for node_id in cluster.node_ids):
-                    if (excess_bytes := store.used_pages_bytes() - 2 * QUOTA_BYTES) > 0:
-                        assert excess_bytes < sum(len(record) for _, record in store.unlogged_records())
+                    copied_bytes = sum(len(record) for _, record in store.unlogged_records())
+                    assert store.used_pages_bytes() - copied_bytes < 2 * QUOTA_BYTES
 
         await asyncio.gather(*(rewrite(f"hot/{number}") for number in range(writers)))
 

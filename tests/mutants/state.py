@@ -55,7 +55,7 @@ _EDITS: Final = {
     "forgets the sizes of cached responses at a restart": Edit(
         RetrySessions.__init__, "session.cached_bytes += size", "pass"
     ),
-    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, " or header[_LEASE] != _ZERO", ""),
+    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, " or lease != _ZERO", ""),
     "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
     "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
 }

@@ -52,9 +52,6 @@ _EDITS: Final = {
     "remembers the room of an earlier batch": Edit(AlarmTable.begin_batch, "self._room_bytes = None", "pass"),
     "keeps ended alarms on disk": Edit(AlarmTable._deactivate, "_DELETE_ALARM, alarms", "_DELETE_ALARM, []"),
     "evicts sessions by their order within a slot": Edit(RetrySessions._least_recently_used, "session.id)", "0)"),
-    "forgets the sizes of cached responses at a restart": Edit(
-        RetrySessions.__init__, "session.cached_bytes += size", "pass"
-    ),
     "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, " or lease != _ZERO", ""),
     "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
     "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
@@ -77,6 +74,11 @@ MUTANTS += tuple(
 )
 
 MUTANTS += (
+    Mutant(
+        "forgets the sizes of cached responses at a restart",
+        Edit(RetrySessions.__init__, "session.cached_bytes += size", "pass"),
+        test="tests/state/test_retry_sessions.py::test_responses_from_before_a_restart_count_against_the_limit",
+    ),
     Mutant(
         "ends a lease for a TTL that a batch of an earlier version granted",
         Edit(LeaseTable.add, " and self.version >= ENDS_WITH_KEYS_VERSION", ""),

@@ -247,3 +247,12 @@ def test_eviction_is_independent_of_commit_boundaries():
     assert apply_batches(at_once, *slots) == results
     assert dump(at_once) == dump(one_by_one)
     assert at_once.state_hash == one_by_one.state_hash
+
+
+def test_responses_from_before_a_restart_count_against_the_limit():
+    connection, limits = sqlite3.connect(":memory:"), StateLimits(response_bytes_per_session_max=500)
+    session = open_session(Store(connection, limits))
+    for sequence in (1, 2):
+        large = txn(success=[put(b"k", bytes(300)), get(b"k")])
+        run(Store(connection, limits), large, session=session, sequence=sequence)
+    assert connection.execute("SELECT sequence FROM responses").fetchall() == [(2,)]

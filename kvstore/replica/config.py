@@ -59,7 +59,7 @@ class ReplicaConfig:
         batch_requests_max: Limit on the writes that share one slot. `batch_bytes_max` limits their size.
         log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
-        quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
+        quota_bytes: Size of the keys, history and leases that raises the NOSPACE alarm, or None for no quota.
         index_quota_bytes: Size of the in-memory key index above which that alarm is raised, or None for no quota.
         raises_quota_alarm: If false, a quota only rejects what does not fit, so writes resume once there is room.
         apply_work_max: Limit on the work of applying slots in one event loop iteration. One unit is about the cost of

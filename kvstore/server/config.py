@@ -204,7 +204,8 @@ class ServerConfig:
     )
     quota_bytes: int | None = setting(
         QUOTA_BYTES,
-        "Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
+        "Bytes of keys, values, history and leases above which writes that add data are rejected (NOSPACE alarm). "
+        "Plan for a database file of three times this size. 0 disables the quota.",
         name="quota_backend_bytes",
         parse=_parse_quota,
     )

@@ -216,7 +216,7 @@ class EndpointStatus:
         ballot_round: The round of the current Paxos ballot (etcd's `raftTerm`).
         decided: The decided log index (etcd's `raftIndex`).
         applied: The applied log index (etcd's `raftAppliedIndex`).
-        size_bytes: The database size.
+        size_bytes: The size of the database file, which can exceed the quota.
         version: The version of etcd's API that the node serves.
         is_learner: Whether the node is a non-voting member.
         revision: The node's current revision.

@@ -33,6 +33,7 @@ networkPolicy:
   metricsFrom: []
 
 # Each node's volume. Leave room for twice the database: a node that lags far behind downloads a second one.
+# Keys and history may take 8 GiB by default, and a busy database's file two to three times as much as they do.
 # These settings cannot be changed after installation.
 storage:
   size: 32Gi

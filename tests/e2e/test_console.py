@@ -204,6 +204,25 @@ def test_list_shows_the_beginning_of_each_value(page, client):
     expect(values.first).to_have_text("2")
 
 
+def test_long_value_does_not_squeeze_the_names(page, client):
+    client.put("timeout", bytes(100))
+    visit(page, client, "keys")
+    expect(page.locator("#keys")).to_contain_text("x00")
+    assert page.locator("#keys td code").first.evaluate("name => name.getClientRects().length") == 1
+
+
+def test_restored_keys_are_not_listed_as_deleted(page, client):
+    client.put_many({f"app/{number}": "" for number in range(30)})
+    client.delete("app/7")
+    client.delete("app/", prefix=True)
+    visit(page, client, "keys?deleted=yes")
+    expect(page.locator("#keys")).to_contain_text("More keys were deleted")
+    client.rollback("app/", prefix=True)
+    page.reload()
+    expect(page.locator("#keys td a")).to_have_text(["app/7"])
+    expect(page.locator("#keys")).not_to_contain_text("More keys")
+
+
 def test_version_is_compared_with_the_one_before(page, client):
     before = "".join(f"setting{number}: on\n" for number in range(5000))  # longer than what is shown of a value
     client.put("key", before)
@@ -223,8 +242,15 @@ def test_version_is_compared_with_the_one_before(page, client):
         assert ["\n".join(line[1:] for line in lines if line[0] != other) for other in "+-"] == pair
 
 
-@pytest.mark.parametrize("key", [b"app/limit", "-é'; $(false) `false` !! \\x41\n\"".encode() + b"\xffa"])
-def test_deleted_key_is_found_and_restored_by_the_copied_command(page, client, key):
+@pytest.mark.parametrize(
+    ("shell", "key"),
+    [
+        ("sh", b"app/limit"),
+        ("sh", "Zoé's $HOME `false`"),
+        ("bash", "-é'; $(false) `false` !! \\x41\n\"".encode() + b"\xffa"),
+    ],
+)
+def test_deleted_key_is_found_and_restored_by_the_copied_command(page, client, shell, key):
     client.put(key, "good")
     client.maintenance.compact(client.put("other", "").revision)
     client.delete(key)
@@ -243,7 +269,7 @@ def test_deleted_key_is_found_and_restored_by_the_copied_command(page, client, k
     page.get_by_label("Key prefix").press("ControlOrMeta+v")
     command = page.get_by_label("Key prefix").input_value().replace("rollback", "rollback --yes")
     environment = {"KV_ENDPOINTS": client.endpoints[0], "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
-    subprocess.run(["bash", "-c", command], env=environment, check=True)
+    subprocess.run([shell, "-c", command], env=environment, check=True)
     assert client.get(key).value == b"good"
 
 

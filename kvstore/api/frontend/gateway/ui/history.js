@@ -131,8 +131,11 @@ function rollbackCommand({ key, mod_revision }) {
   return element("p", { class: "row" }, command, button);
 }
 
-/** Spell a key as one word for bash or zsh. Anyone may have chosen the key, so only harmless characters stay bare. */
+/** Spell a key as one word for a shell. Anyone may have chosen the key, so only harmless characters stay bare. */
 function quoteForShell(key) {
   if (/^[\w/.:-]+$/.test(key)) return key;
-  return `$'${escapeBytes(key).replace(/['!`$"]/g, character => `\\x${hex(character.charCodeAt(0))}`)}'`;
+  const text = escapeBytes(key);
+  if (!text.includes("\\")) return `'${text.replaceAll("'", "'\\''")}'`;
+  // Escaped bytes need bash or zsh.
+  return `$'${text.replace(/['!`$"]/g, character => `\\x${hex(character.charCodeAt(0))}`)}'`;
 }

@@ -27,7 +27,7 @@ export function openKeys(view, readable, signal) {
   const ranges = intersect(readable, view.prefix, prefixEnd(view.prefix));
   const showError = id => error => render(id, errorNote(error.message));
   renderBreadcrumbs(view.prefix);
-  if (view.deleted) showDeleted(view, ranges, signal);
+  if (view.deleted) showDeleted(view, ranges, signal).catch(error => signal.aborted || showError("keys")(error));
   else poll(REFRESH_MS, signal, () => refreshList(view, ranges, signal), showError("keys"));
 
   render("history", note(view.key ? "Loading…" : "Select a key to see its value and earlier versions."));
@@ -102,8 +102,9 @@ async function listEntries(prefix, from, ranges, signal) {
   return entries;
 }
 
-/** List the keys whose deletion is still in the history, the latest first. */
+/** List the keys that are gone and whose deletion is still in the history, the latest first. */
 async function showDeleted(view, ranges, signal) {
+  render("keys", note("Loading…"));
   const revisions = new Map();
   let isComplete = true;
   try {
@@ -111,16 +112,22 @@ async function showDeleted(view, ranges, signal) {
       for await (const { key, mod_revision } of deletions(keyRange, signal)) revisions.set(key, BigInt(mod_revision));
     }
   } catch (error) {
-    if (signal.aborted) return;
-    if (!(error instanceof TooLarge)) return render("keys", errorNote(error.message));
+    if (!(error instanceof TooLarge)) throw error;
     isComplete = false;
   }
-  const rows = [...revisions].sort(([, a], [, b]) => Number(b - a)).slice(0, PAGE_ROWS)
-    .map(([key, revision]) => [link("keys", { ...view, key, revision: "" }, code(key)), revision]);
+  const rows = [];
+  for (const [key, revision] of [...revisions].sort(([, a], [, b]) => Number(b - a))) {
+    if (await readKey(key, { keys_only: true }, signal)) continue; // it was restored or put again
+    if (rows.length === PAGE_ROWS) {
+      isComplete = false;
+      break;
+    }
+    rows.push([link("keys", { ...view, key, revision: "" }, code(key)), revision]);
+  }
   render("key-count", "deleted");
   render("keys",
-    rows.length ? table(["Key", "Deleted in revision"], rows) : note("The history has no deletion with this prefix."),
-    (!isComplete || revisions.size > PAGE_ROWS) && note("More keys were deleted. Choose a longer prefix to see them."),
+    rows.length ? table(["Key", "Deleted in revision"], rows) : note("The history has no deleted key with this prefix."),
+    !isComplete && note("More keys were deleted. Choose a longer prefix to see them."),
     element("p", {}, link("keys", { prefix: view.prefix }, "Current keys")));
 }
 

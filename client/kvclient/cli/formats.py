@@ -84,10 +84,10 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
         if not line.strip():
             continue
         try:
-            document = json.loads(line)
+            document = json.loads(line.rstrip())
             key, value = _decode_field(document, "key"), _decode_field(document, "value")
         except (ValueError, TypeError, RecursionError) as error:
-            reason = error.msg if isinstance(error, json.JSONDecodeError) else error
+            reason = _describe_json_error(error) if isinstance(error, json.JSONDecodeError) else error
             hint = "; if this is not JSON Lines, pass --format" if number == 1 else ""
             raise FormatError(f"line {number}: {reason}{hint}") from None
         if not key:
@@ -217,6 +217,11 @@ def _to_table(pairs: Iterable[tuple[str, Any]]) -> _Table:
     return _Table([_Entry(name, _to_node(value)) for name, value in pairs])
 
 
+def _describe_json_error(error: json.JSONDecodeError) -> str:
+    # Some messages already lead up to a position, such as "Unterminated string starting at".
+    return f"{error.msg.removesuffix(' at')} at column {error.colno}"
+
+
 def _parse_json(text: str) -> _Node:
     try:
         return _to_node(
@@ -224,7 +229,7 @@ def _parse_json(text: str) -> _Node:
         )
     except json.JSONDecodeError as error:
         hint = "; for JSON Lines, pass --format jsonl" if text.startswith('{"key') else ""
-        raise FormatError(f"line {error.lineno}, column {error.colno}: {error.msg}{hint}") from None
+        raise FormatError(f"line {error.lineno}: {_describe_json_error(error)}{hint}") from None
 
 
 def _parse_toml(text: str) -> _Node:

@@ -125,6 +125,8 @@ def test_import_batches_puts_and_last_duplicate_wins(cli, client):
 def test_import_reports_malformed_line(cli):
     for line, reason in (
         (b"{", "Expecting property name"),
+        (b'{"key": "cut', "Unterminated string starting at column 9"),
+        (b'{"key":\n', "Expecting value at column 8"),
         (b"[]", "expected an object such as"),
         (b'{"key": 1}', 'missing string field "key" or "key_base64"'),
         (b'{"key": "a", "value_base64": "!"}', "Only base64 data"),

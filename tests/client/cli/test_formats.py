@@ -135,6 +135,7 @@ def bomb(template: str) -> str:
         ("json", '{"a": 1,\n"b"}', "line 2"),
         ("json", '{"a": {"b": 1, "b": 1}}', "'a/b'"),
         ("json", '{"a": ["\\ud800"]}', "'a'"),
+        ("json", '{"a":\n "cut', "line 2: Unterminated string starting at column 2"),
         ("json", "[" * 1_000_000, "too deep"),
         ("toml", "a = 1\na = 2\n", "line 2"),
         ("toml", '"a/b" = 1\na.b = 2', "'a/b'"),

@@ -575,6 +575,14 @@ def test_errors_at_the_start_say_what_to_change(kv_cluster, kv_client, directory
     assert "role root" in admin(*arguments, "--user", "app:secret").output
 
 
+def test_archive_logs_its_progress_and_prints_no_bare_line(kv_cluster, directory, monkeypatch, caplog):
+    monkeypatch.setattr("kvstore.cli.admin._PROGRESS_LINE_INTERVAL_S", 0)
+    result = admin("archive", kv_cluster.endpoint(1), directory, "--once")
+    assert result.exit_code == 0
+    assert not [line for line in result.output.splitlines() if line.startswith("listing files")]
+    assert "listing files" in caplog.text
+
+
 def test_secrets_in_urls_are_hidden(kv_cluster, tmp_path, caplog):
     endpoint, target = kv_cluster.endpoint(1), ("--data-dir", tmp_path / "new")
     for url in (

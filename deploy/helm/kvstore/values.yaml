@@ -53,7 +53,7 @@ backup:
   enabled: true
   schedule: "17 */6 * * *"
   keep: 8
-  size: 80Gi # must have room for one more backup than `keep`
+  size: 128Gi # must hold one more backup than `keep`; that of a full, busy store can take 1.5 times the quota
   className: ""
   existingClaim: "" # use this PersistentVolumeClaim instead of creating one
   shell: false # run the pod RELEASE-backup-shell, for `kubectl cp` to and from /backups

@@ -29,7 +29,8 @@ from kvstore.state.store import Phase
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02
-NO_LEADER_DELAY_S: Final = 0.5  # how long `NoLeaderMonitor` tolerates having no leader, by default
+NO_LEADER_DELAY_S: Final = 0.5
+"""How soon a waiting session hears that its node has no leader, and how often that its node leads and advances."""
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish

@@ -6,6 +6,7 @@ from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.client_requests import ClientRequests
 from kvstore.api.concurrency import WaitQueues
 from kvstore.api.pipeline import Pipeline
+from kvstore.api.session import SessionService
 from kvstore.api.watch import WatchService
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.election import Election
@@ -94,6 +95,16 @@ MUTANTS: Final = (
         "stays a stalled leader unless a quorum is in perfect health",
         Edit(Handover._has_working_quorum, "if verdict.votes", "if verdict.fitness is Fitness.HEALTHY"),
         test=f"{_STALLS}::test_leader_hands_over_whatever_else_is_wrong",
+    ),
+    Mutant(
+        "lets sessions resend the writes that wait on a working leader",
+        Edit(SessionService._report_progress, "stream.report_progress()", "pass"),
+        test="tests/outages/test_control.py::test_leader_stays_if_the_quorum_needs_a_member_behind_a_narrow_link[True]",
+    ),
+    Mutant(
+        "keeps sessions waiting on a follower",
+        Edit(SessionService._report_progress, "self._backend.leader().is_this_node", "True"),
+        test="tests/api/session/test_stream.py::test_only_an_advancing_leader_reports_to_a_waiting_writer",
     ),
     Mutant(
         "waits for the backoff although it has stalled",

@@ -51,6 +51,7 @@ class Trouble:
     writers: int = 2
     value_bytes: int = 100
     pause_s: float = 0.1
+    timeout_s: float = _CALL_TIMEOUT_S
     exactly_once: bool = False
     spreads_writers: bool = False
 
@@ -183,7 +184,7 @@ class _Run:
     async def _write(self, number: int, rng: Random) -> None:
         trouble, first = self._trouble, number % len(self._up) if self._trouble.spreads_writers else 0
         order = self._up[first:] + self._up[:first]
-        client = self._cluster.client(*order, timeout=_CALL_TIMEOUT_S, exactly_once=trouble.exactly_once)
+        client = self._cluster.client(*order, timeout=trouble.timeout_s, exactly_once=trouble.exactly_once)
         while True:
             await asyncio.sleep(rng.uniform(0, 2 * trouble.pause_s))
             try:

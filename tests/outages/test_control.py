@@ -1,5 +1,6 @@
 """Trouble that no other leader would escape causes no harmful handover."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,9 +16,11 @@ def test_seed_does_as_well_as_without_handovers(seed: int, tmp_path: Path) -> No
     assert outcome.check is None, outcome.history
 
 
-def test_leader_stays_if_the_quorum_needs_a_member_behind_a_narrow_link(tmp_path: Path) -> None:
+@pytest.mark.parametrize("exactly_once", [False, True])
+def test_leader_stays_if_the_quorum_needs_a_member_behind_a_narrow_link(exactly_once: bool, tmp_path: Path) -> None:
+    """With the default timeout, a put takes longer than a session waits for a silent node. Resending fills the link."""
     trouble = Trouble(priorities=(1, 0, 1), down=(3,), slow=(2,), bytes_per_s=500_000, value_bytes=500_000)
-    result, _ = measure(trouble, tmp_path)
+    result, _ = measure(replace(trouble, exactly_once=exactly_once, timeout_s=5), tmp_path)
     assert (result.elections, result.failed_puts) == (0, 0)
     assert result.puts >= 30  # the link carries 45
 

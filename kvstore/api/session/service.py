@@ -6,6 +6,7 @@ backups do not reveal the token, because only its hash is replicated. The sessio
 plain etcd clients have no token and cannot be resumed.
 """
 
+import asyncio
 import hashlib
 import secrets
 from collections import deque
@@ -16,6 +17,7 @@ from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
+from kvstore.api.base import NO_LEADER_DELAY_S
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.metrics import RequestMetrics
@@ -33,6 +35,9 @@ class SessionService(SessionPipeline):
         self._streams: dict[int, SessionStream] = {}  # the newest of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
+        self._now = asyncio.get_running_loop().time
+        self._reported_at = self._now()
+        backend.add_apply_listener(self._report_progress)
 
     async def stream(
         self, batches: AsyncIterator[ClientBatch], context: Context
@@ -83,6 +88,18 @@ class SessionService(SessionPipeline):
             unsubscribe()
             remove_health_listener()
             await stream.wait_closed()
+
+    def _report_progress(self) -> None:
+        """Tell the clients whose writes are waiting that the log advances, if this node leads.
+
+        A client leaves a silent node and resends its writes. Their copies would join the same queue on this leader, and
+        make everyone wait longer. A follower stays silent, because it may apply the log and yet be unable to forward.
+        """
+        if self._streams and self._now() >= self._reported_at + NO_LEADER_DELAY_S:
+            self._reported_at = self._now()
+            if self._backend.leader().is_this_node:
+                for stream in self._streams.values():
+                    stream.report_progress()
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:
         """Raise ApiError unless the request proves that its client owns the session."""

@@ -98,7 +98,7 @@ class SessionStream:
         self._pending: dict[int, _Write] = {}  # by sequence number
         # With `consensus_s=inf`, the slow-request log attributes a write's whole duration to waiting for consensus.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
-        self._has_sent_leader_urls = False
+        self._has_sent_leader_urls = self._has_progress = False
         self._window = context.account.scheduler.writes
         self._reservation = Reservation(context.account)
         self._reader = context.account.spawn(self._receive(batches))
@@ -129,9 +129,10 @@ class SessionStream:
             self._add_header_and_leader(batch)
             # Results of simple puts and gets have compact fields of their own. All others are in `writes` and `reads`.
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
+            has_progress, self._has_progress = self._has_progress, False
             if encoded_ranges:  # range results that are already serialized; the parts are sent as one message
                 yield [batch.SerializeToString(), *encoded_ranges]
-            elif has_responses or batch.HasField("leader"):
+            elif has_responses or has_progress or batch.HasField("leader"):
                 yield batch
             if is_last:
                 return
@@ -150,6 +151,12 @@ class SessionStream:
         """Announce the new leader to the client."""
         self._has_sent_leader_urls = False
         self.buffer.wake_sender()
+
+    def report_progress(self) -> None:
+        """Send a message, even one without responses, if the client is waiting for a write."""
+        if self._pending:
+            self._has_progress = True
+            self.buffer.wake_sender()
 
     def abandon(self) -> None:
         """Stop receiving and give up the unanswered writes, because the stream has ended or been replaced."""

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from kvproto.command_pb2 import Entry, ExpireRetrySessions, OpenRetrySession, PutBatch
-from kvproto.session_pb2 import ClientBatch, Read
+from kvproto.session_pb2 import ClientBatch, Leader, Read
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
@@ -183,6 +183,30 @@ async def test_leader_loss_rejects_waiting_read(replica):
         while not (batch := await client.receive()).reads:
             pass
         assert [(read.read_id, read.error.message) for read in batch.reads] == [(1, "etcdserver: no leader")]
+
+
+@pytest.mark.parametrize("lacking", [None, "leadership", "progress", "write"])
+async def test_only_an_advancing_leader_reports_to_a_waiting_writer(lacking, monkeypatch):
+    replica = FakeReplica()
+    monkeypatch.setattr(replica, "leader", lambda: Leader(is_this_node=lacking != "leadership", client_urls=["a:1"]))
+    async with open_session(replica) as client:
+        replica.lose_quorum()
+        if lacking != "write":
+            client.send(client.entry(1, put=put(b"waiting")))
+        batches = []
+
+        async def collect() -> None:
+            while True:
+                batches.append(await client.receive())
+
+        collecting = asyncio.create_task(collect())
+        for _ in range(20):
+            if lacking != "progress":
+                replica.apply(Entry(put=put(b"other")))
+            await asyncio.sleep(0.125)
+        collecting.cancel()
+        await asyncio.wait([collecting])
+        assert len(batches) == (0 if lacking else 4)  # one every half second
 
 
 async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica):

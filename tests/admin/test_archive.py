@@ -417,8 +417,10 @@ def test_base_is_not_blamed_for_a_full_temporary_directory(rig, directory, tmp_p
     def fail(*_arguments, **_keywords):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.get_file", fail)
-    output = admin("restore", f"file://{directory}", "--data-dir", tmp_path / "new").output
+    for file in directory.iterdir():  # a local file would need no copy
+        Location(f"memory://{directory}").write(file.name, file.read_bytes())
+    monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.get_file", fail)
+    output = admin("restore", f"memory://{directory}", "--data-dir", tmp_path / "new").output
     assert ("set TMPDIR" in output, ".base" in output) == (True, False)
 
 

@@ -138,7 +138,7 @@ def add_volume(machine: Machine, plane: ControlPlane, name: str) -> None:
     (path := machine.directory / name).mkdir()
     on_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["node"]}]}
     spec = {
-        "capacity": {"storage": "100Gi"},
+        "capacity": {"storage": "1Ti"},
         "accessModes": ["ReadWriteOnce"],
         "local": {"path": str(path)},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}},

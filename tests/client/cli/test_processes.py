@@ -205,8 +205,10 @@ def read_line(process: subprocess.Popen[bytes]) -> str:
     ],
 )
 def test_command_starts_as_it_does_alone(start, script):
-    alone, wrapped = (start("bash", "-c", script, "bash", *wrapper) for wrapper in (["env"], under("lock")))
-    assert wrapped.communicate(timeout=WAIT_S) == alone.communicate(timeout=WAIT_S)
+    def output(*wrapper: str) -> bytes:
+        return start("bash", "-c", script, "bash", *wrapper).communicate(timeout=WAIT_S)[0]
+
+    assert output(*under("lock")) == output("env")
 
 
 def signal_history(start, wrapper: list[str], seed: int) -> list[object]:

@@ -232,6 +232,11 @@ class Account(_Branch):
         self.hold(TASK_BYTES + held_bytes)
         return task
 
+    def adopt(self, task: "asyncio.Task[Any]") -> bool:
+        """Take over a task of another account, and return True, unless the task is already waiting for a turn there."""
+        work = task.get_coro()
+        return not isinstance(work, _Sliced) or work.move_to(self)
+
     def run(self, work: Callable[[], object]) -> None:
         """Call `work` as a slice, now or in a later turn. Do not call this within a slice."""
         if self.is_exempt:
@@ -436,6 +441,14 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
         self._held_bytes = held_bytes
         self._error: BaseException | None = None
         self._is_queued = False
+
+    def move_to(self, account: Account) -> bool:
+        if self._is_queued:
+            return False
+        self._account.hold(-self._held_bytes)
+        account.hold(self._held_bytes)
+        self._account = account
+        return True
 
     def send(self, _value: None) -> Any:
         account = self._account

@@ -44,6 +44,7 @@ class _Connection(Protocol):
 class Call(Request):
     """A unary call. Even if it is cancelled, its connection is charged `held_bytes` for as long as a group has it."""
 
+    __slots__ = ("connection", "data", "footprint", "group", "held_bytes", "message", "size_bytes", "stream_id")
     group: "CallGroup"
 
     def __init__(self, connection: _Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
@@ -51,6 +52,8 @@ class Call(Request):
         self.stream_id = stream_id
         self.data = data
         self.held_bytes = held_bytes
+        self.message = self.footprint = None
+        self.size_bytes = 0
 
     def answer(self, outcome: Any) -> None:
         """Encode the outcome, unless it is encoded, and send it."""
@@ -112,10 +115,11 @@ class CallGroup:
         if not self._dispatcher.identify(context) or context.account.caller is not caller:
             return False  # the headers do not log in as that caller
         assert self._task is not None
-        self._task.cancel()
-        context.account = shared = context.account.scheduler.shared_account(caller)
-        context.can_build_response = shared.can_build_response
-        self._task, self._is_shared = shared.spawn(self._run()), True
+        shared = context.account.scheduler.shared_account(caller)
+        if not shared.adopt(self._task):
+            return False
+        context.account, context.can_build_response = shared, shared.can_build_response
+        self._is_shared = True
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":

@@ -35,8 +35,7 @@ class SessionService(SessionPipeline):
         self._streams: dict[int, SessionStream] = {}  # the newest of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
-        self._now = asyncio.get_running_loop().time
-        self._reported_at = self._now()
+        self._report_due_at = 0.0
         backend.add_apply_listener(self._report_progress)
 
     async def stream(
@@ -95,8 +94,8 @@ class SessionService(SessionPipeline):
         A client leaves a silent node and resends its writes. Their copies would join the same queue on this leader, and
         make everyone wait longer. A follower stays silent, because it may apply the log and yet be unable to forward.
         """
-        if self._streams and self._now() >= self._reported_at + NO_LEADER_DELAY_S:
-            self._reported_at = self._now()
+        if self._streams and (now := asyncio.get_running_loop().time()) >= self._report_due_at:
+            self._report_due_at = now + NO_LEADER_DELAY_S
             if self._backend.leader().is_this_node:
                 for stream in self._streams.values():
                     stream.report_progress()

@@ -220,6 +220,12 @@ MUTANTS: Final = (
         test="tests/sim/test_slow_links.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
     ),
     Mutant(
+        "hands over to a preferred neighbor that needs the same slow link",
+        Edit(Handover.run, "self._nearby_minority(progress)", "()"),
+        test="tests/outages/test_control.py"
+        "::test_priority_causes_no_election_across_the_slow_link_that_the_quorum_needs",
+    ),
+    Mutant(
         "campaigns at once with priority 0",
         Edit(campaign_delay_s, "if priority", "if True"),
         test=f"{_PRIORITY}::test_priority_zero_lets_the_others_campaign_first",

@@ -25,6 +25,12 @@ def test_leader_stays_if_the_quorum_needs_a_member_behind_a_narrow_link(exactly_
     assert result.puts >= 30  # the link carries 45
 
 
+def test_priority_causes_no_election_across_the_slow_link_that_the_quorum_needs(tmp_path: Path) -> None:
+    trouble = Trouble(priorities=(1, 0, 0, 0, 1), down=(4, 5), slow=(3,), delay_s=0.64, writers=4)
+    result, _ = measure(trouble, tmp_path, seed=609009913)  # node 2 wins when the link becomes slow
+    assert (result.elections, result.handovers) == (1, 0)
+
+
 def test_checkpoints_on_equally_slow_disks_cause_no_election_and_fail_no_put(tmp_path: Path) -> None:
     result, _ = measure(Trouble(sync_s=(0.7, 0.8), writers=3, spreads_writers=True), tmp_path)
     assert (result.elections, result.failed_puts) == (0, 0)

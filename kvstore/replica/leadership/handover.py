@@ -77,6 +77,8 @@ class Handover:
         fitter = [voter for voter in _live_voters(paxos, progress) if _rank(voter, progress) > own_rank]
         if impairments == (Impairment.SLOW_DISK,):
             fitter = [voter for voter in fitter if _is_faster_or_preferred(voter, progress)]
+        if fitter and not impairments:
+            fitter = [voter for voter in fitter if voter not in self._nearby_minority(progress)]
         if fitter and not is_retiring and not self._has_working_quorum(progress, now):
             fitter = []
         since = self._fitter_since = {voter: self._fitter_since.get(voter, now) for voter in fitter}
@@ -94,6 +96,15 @@ class Handover:
         is_in_trouble = any(VERDICTS[each].fitness is not Fitness.RETIRING for each in impairments)
         paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
         self._handed_over_at, self._backoff = now, min(2 * self._backoff, _BACKOFF_MAX)
+
+    def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
+        """Return the members that answer within the configured timeout, unless they are a quorum.
+
+        They would wait for the same slow link as this leader, so their priority is not worth an election across it.
+        """
+        limit_s, reports = self._paxos.config.election_timeout_s, progress.reports
+        nearby = [member for member in progress.alive if member in reports and reports[member].round_trip_s <= limit_s]
+        return [] if is_joint_quorum(self._paxos, list({progress.leader, *nearby})) else nearby
 
     def _has_working_quorum(self, progress: ClusterProgress, now: float) -> bool:
         return is_joint_quorum(self._paxos, [m for m, verdict in live_verdicts(progress, now).items() if verdict.votes])

@@ -173,8 +173,10 @@ class Planner:
             self.spans[-1].bases.append(base)
         for span in self.spans:
             last, span.since_ms = span.files[-1], min(base.time_ms for base in span.bases)
-            is_current = last.end == manifest.end and manifest.time_ms
-            span.until_ms = max(span.since_ms, manifest.time_ms if is_current else last.time_ms)
+            span.until_ms = max(span.since_ms, last.time_ms)
+            # An idle cluster adds no segments, so the manifest can extend a span. It may lag, so it never shortens one.
+            if span.files[0].end <= manifest.end <= last.end:
+                span.until_ms = max(span.until_ms, manifest.time_ms)
 
     def _follow(self, base: File, files: Sequence[File], written_end: int) -> Span:
         span, end = Span([base]), base.end

@@ -389,8 +389,10 @@ class Archiver(Collector):
         present = self._read_log(_PRESENT)
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
             return Report(problems=(f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?",))
-        # A write that had timed out may have put an older manifest back. That does not make the later files unusable.
-        manifest = manifest._replace(end=max(manifest.end, written_end))
+        if manifest.end < written_end:
+            # A write has failed, or one that had timed out has put an older manifest back. The later files are usable
+            # all the same, but only their names tell a restore which times they cover.
+            manifest = manifest._replace(end=written_end, time_ms=0)
         verdicts = self._read_back(versions, present, manifest)
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:

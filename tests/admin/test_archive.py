@@ -322,6 +322,43 @@ def test_mount_that_is_gone_for_a_moment(rig, directory, tmp_path):
     assert rig.restore()[1] == {"k": "b"}
 
 
+def restore_reported_time(rig) -> dict[str, str]:
+    assert rig.archiver.reconcile().is_whole
+    return rig.restore(to_datetime(round(rig.metric(RESTORABLE) * 1000)))[1]
+
+
+@pytest.mark.parametrize("jump_h", [1, -1])
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_reported_time_includes_segments_that_the_stored_manifest_lacks(rig, jump_h, is_rewritten):
+    rig.step(hours=2)
+    rig.clock_offset_h += jump_h
+    rig.location.denied = {"write json"}
+    with pytest.raises(StorageUnavailable):
+        rig.put("a")
+    rig.location.denied.clear()
+    if is_rewritten:  # by the reconciliation, to name this file
+        rig.storage.write(File(20, 20, 21, 1, "base").name, foreign_backup(20))
+    assert restore_reported_time(rig) == {"k": "a"}
+
+
+def test_unacknowledged_segment_with_an_earlier_time_does_not_hide_the_reported_time(rig):
+    rig.step(hours=2)
+    rig.clock_offset_h -= 1
+    rig.location.denied = {"acknowledge log"}
+    with pytest.raises(StorageUnavailable):
+        rig.put("a")
+    assert restore_reported_time(rig) == {"k": "a"}
+
+
+def test_reported_time_advances_while_the_archiver_catches_up(rig, monkeypatch):
+    monkeypatch.setattr("kvstore.admin.archiver._SEGMENT_BYTES", 1)
+    rig.clock_offset_h += 1
+    for key in "abcdef":
+        rig.client.put(key, "x" * 1_000_000)
+    assert not rig.archiver.follow()
+    assert "a" in restore_reported_time(rig)
+
+
 def test_nothing_is_claimed_while_the_archive_cannot_be_listed(rig):
     rig.location.denied = {"list"}
     with pytest.raises(StorageUnavailable):

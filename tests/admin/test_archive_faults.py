@@ -158,6 +158,22 @@ def test_directory(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds)
 
 
+@pytest.mark.kv_cluster(nodes=1, auto_compaction_retention="0")
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 30), fresh("generated", 60)])
+def test_manifest_and_segments_disagree(kv_client, tmp_path, seed, rounds):
+    """Interrupt the archiver between a segment and the manifest while the clock jumps, which a `Trial` rarely does."""
+    with rigged(kv_client, str(tmp_path / "archive")) as rig:
+        trial = Trial(rig, seed)
+        rig.step()
+        for _ in range(rounds):
+            for step in [trial.write] * trial.rng.randrange(3) + [rig.archiver.follow]:
+                rig.clock_offset_h = trial.rng.randint(-1, 5)
+                rig.location.denied = trial.rng.choice([set(), set(), {"acknowledge log"}, {"write json"}])
+                trial.attempt(step)
+            trial.check()
+        assert trial.outcomes == {"whole": rounds}
+
+
 @pytest.mark.needs("weed")
 @pytest.mark.parametrize(("seed", "rounds"), [(5, 10), fresh("generated", 20)])
 def test_s3(bucket, seed, rounds):

@@ -10,6 +10,7 @@ import click
 import kvclient
 import pytest
 
+from docs.config.command_reference import PAGES as COMMAND_PAGES
 from docs.config.command_reference import PROGRAMS
 from kvstore import paxos
 from kvstore.cli import server
@@ -57,10 +58,11 @@ def test_index_links_to_every_page():
     assert set(ROOT.glob("docs/**/*.md")) - linked == {index.path}
 
 
-@each_page
+# The generated pages are left out because their examples have ids of leases, which look like commits.
+@pytest.mark.parametrize("page", [page for page in PAGES if page.path.parent != COMMAND_PAGES], ids=str)
 def test_no_page_names_a_commit(page):
-    # The lookaheads spare numbers, and words such as "defaced". Code blocks have ids of leases, which look the same.
-    assert not re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,40}\b", page.prose)
+    # The lookaheads spare numbers, and words such as "defaced".
+    assert not re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,40}\b", page.path.read_text(encoding="utf-8"))
 
 
 @each_page

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import Barrier, Event
+from uuid import uuid4
 
 import pytest
 from kvclient.cli.common import ExitCode
@@ -68,8 +69,8 @@ def proxy(bucket, monkeypatch) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-def url(bucket, tmp_path) -> str:
-    return f"{bucket}/{tmp_path.name}"
+def url(bucket) -> str:
+    return f"{bucket}/{uuid4()}"
 
 
 @pytest.fixture

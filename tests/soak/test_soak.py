@@ -3,7 +3,7 @@
 Node 1 is partitioned but never killed, so that a leak has the whole run to show. To follow a run and keep its history,
 resource samples and logs in DIR, which pytest empties first:
 
-    pytest tests/soak -s --soak-minutes 60 --basetemp DIR
+    pytest tests/soak -s --soak-minutes 60 --basetemp DIR -o tmp_path_retention_policy=all
 """
 
 import itertools

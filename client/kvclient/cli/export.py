@@ -9,6 +9,7 @@ from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import IO, Final
 
@@ -265,7 +266,8 @@ class _Tally:
         self.base_revision = self.base_revision or plan.base_revision
         self.revision = plan.revision
         first, last = plan.differences[0].key, plan.differences[-1].key
-        shared = os.path.commonprefix([first, last, first if self.folder is None else self.folder]) or b""  # noqa: RUF071
+        columns = zip(first, last, first if self.folder is None else self.folder, strict=False)
+        shared = bytes(column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns))
         if shared != self.folder:
             self.folder = shared[: shared.rfind(b"/") + 1] or shared
 

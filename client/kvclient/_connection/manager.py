@@ -353,7 +353,9 @@ class ConnectionManager:
                 self._waits[ended] = interrupt
                 yield
         except TimeoutError:
-            raise ClientClosed from None
+            if scope.expired():
+                raise ClientClosed from None
+            raise
         finally:
             self._waits.pop(ended, None)
             ended.set_result(None)

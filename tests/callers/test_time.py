@@ -234,3 +234,29 @@ def test_callers_without_connections_are_forgotten():
         node.connect("", host=f"host {number}").close()
     assert len(node.scheduler.callers()) < 300
     assert len(node.scheduler.pool("client port").children) < 300
+
+
+async def test_adopted_task_is_charged_to_its_new_account():
+    node = Node()
+    first, second = node.connect("first"), node.connect("second")
+    held_before = first.held_bytes, second.held_bytes
+
+    async def work() -> None:
+        node.now += 0.001
+
+    task = first.spawn(work())
+    assert second.adopt(task)
+    await task
+    assert (node.usage("first").used_s, node.usage("second").used_s) == (0, pytest.approx(0.001))
+    assert (first.held_bytes, second.held_bytes) == held_before
+
+
+async def test_task_that_waits_behind_a_flood_cannot_be_adopted():
+    node = Node()
+    flooder, bystander = node.connect("flood"), node.connect("other")
+    async with flooding(node, [flooder] * 100):
+        await run_for(node, 0.2)
+        task = flooder.spawn(asyncio.sleep(0))
+        await asyncio.sleep(0)
+        assert not bystander.adopt(task)  # the bystander would wait behind the flood too
+        await task

@@ -23,8 +23,6 @@ from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
-SESSION_PATH = PATHS["Session/Stream"]
-
 
 def all_methods(
     backend: Backend,

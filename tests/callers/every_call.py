@@ -24,13 +24,13 @@ from kvproto.etcd.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Open, Read
 
 from benchmarks.isolation import inputs
 from kvstore.api import Context, Method, all_methods
 from kvstore.api.frontend import Frontend
 from kvstore.api.frontend.gateway.connection import ROUTES
-from kvstore.api.registry import SESSION_PATH
 from kvstore.net.http2 import frames
 from kvstore.state.auth import INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
@@ -112,7 +112,7 @@ def _transactions() -> Iterator[tuple[str, TxnRequest]]:
 
 def _cases() -> Iterator[Case]:
     methods = {method.path: method for method in served_methods()}
-    session = methods.pop(SESSION_PATH)
+    session = methods.pop(PATHS["Session/Stream"])
     in_session = {field.message_type for field in (*Entry.DESCRIPTOR.fields, *Read.DESCRIPTOR.fields)}
     for method in methods.values():
         for label, request in _transactions() if method.request_class is TxnRequest else _filled(method.request_class):
@@ -254,7 +254,7 @@ class Node:
             yield ClientBatch(open={})
 
         context = Context(metadata=[("token", self._token)])
-        responses = self.frontend._dispatcher.methods[SESSION_PATH].stream_handler(first(), context)
+        responses = self.frontend._dispatcher.methods[PATHS["Session/Stream"]].stream_handler(first(), context)
         opening = await anext(responses)
         await responses.aclose()
         session, cluster_id = opening.opened.session, opening.header.cluster_id

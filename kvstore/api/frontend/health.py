@@ -39,9 +39,10 @@ class HealthService:
     def methods(self) -> tuple[Method, Method]:
         """Return the Check and Watch methods."""
         messages = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
+        service = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
         return (
-            Method("/grpc.health.v1.Health/Check", *messages, policy=Policy.PUBLIC, handler=self._check),
-            Method("/grpc.health.v1.Health/Watch", *messages, policy=Policy.PUBLIC, stream_handler=self._watch),
+            Method(f"/{service}/Check", *messages, policy=Policy.PUBLIC, handler=self._check),
+            Method(f"/{service}/Watch", *messages, policy=Policy.PUBLIC, stream_handler=self._watch),
         )
 
     async def _check(self, request: Any, _context: Context) -> Any:

@@ -21,6 +21,7 @@ from kvproto.etcd.election_pb2 import ProclaimRequest, ResignRequest
 from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, LeaseRevokeRequest, RangeRequest, TxnRequest
 from kvproto.history_pb2 import StampListRequest
+from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
 from benchmarks.isolation import inputs
@@ -28,7 +29,6 @@ from kvstore.api import Context, Policy
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
 from kvstore.api.frontend.gateway.connection import ROUTES
-from kvstore.api.registry import SESSION_PATH
 from kvstore.net.http2 import frames
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES, INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
@@ -123,7 +123,7 @@ class RawClient:
         )
         for name, user in node.store.auth.users.items():
             self.tokens[name] = await TokenProvider(node, ttl_s=3600).issue(Context(principal=user.password_id))
-            async with self._connection(self._grpc(name, SESSION_PATH, ClientBatch(open={}))) as reader:
+            async with self._connection(self._grpc(name, PATHS["Session/Stream"], ClientBatch(open={}))) as reader:
                 first = ServerBatch.FromString((await _read_grpc(reader))[0][0])
             opened = first.opened
             self._sessions[name] = Open(session=opened.session, token=opened.token, cluster_id=first.header.cluster_id)
@@ -151,7 +151,7 @@ class RawClient:
         resume = self._sessions.get(user, Open())
         batch = batch_of(case.request, resume.session, sequence := next(self._sequences))
         batch.first_new_sequence = sequence if sequence % 4 == 1 else 0  # every other one claims to be a retry
-        return self._connection(self._grpc(user, SESSION_PATH, ClientBatch(open=resume), batch))
+        return self._connection(self._grpc(user, PATHS["Session/Stream"], ClientBatch(open=resume), batch))
 
     async def call_and_reset(self, user: str, case: Case | None) -> set[int]:
         """Send a gRPC call, if any, in one piece with its reset. Return the ids of the streams that get a frame."""

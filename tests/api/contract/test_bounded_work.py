@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import RequestOp, TxnRequest
+from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.json_codec import JSON_ITEMS_MAX
 from kvstore.api.frontend.item_count import is_repeated
-from kvstore.api.registry import SESSION_PATH
 from kvstore.callers import Scheduler
 from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.varint import field_prefix
@@ -166,7 +166,7 @@ async def test_message_full_of_nested_transactions_is_checked_one_at_a_time(oper
             )
         else:
             many = ClientBatch(reads=[{"read_id": n, "txn": request} for n in numbers])
-        for path, message in (("KV/Txn", request), (SESSION_PATH, many)):
+        for path, message in (("KV/Txn", request), (PATHS["Session/Stream"], many)):
             assert await longest_work(node, client.sending(user, path, message.SerializeToString())) < WORK_MAX, path
 
 

@@ -8,10 +8,10 @@ import hpack
 from google.protobuf.json_format import ParseDict
 from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
 from benchmarks.isolation import inputs
-from kvstore.api.registry import SESSION_PATH
 from kvstore.net.http2 import frames
 from tests.api.auth.denied_calls import RawClient
 from tests.callers.every_call import OPEN_WINDOWS, Case, batch_of, served_methods
@@ -77,7 +77,7 @@ class Ways(RawClient):
         else:
             is_get = type(request) is rpc.RangeRequest and fields <= {"key"}
             sent = batch_of(request.key if is_get else request, session, number)
-        messages, status = await self.send_encoded(user, SESSION_PATH, sent.SerializeToString())
+        messages, status = await self.send_encoded(user, PATHS["Session/Stream"], sent.SerializeToString())
         return status if status[0] else _decode_session(request, ServerBatch.FromString(b"".join(messages)))
 
     def session_of(self, user: str) -> int:
@@ -91,7 +91,7 @@ class Ways(RawClient):
     def sending(self, user: str, path: str, data: bytes) -> Any:
         """Send a message, provide the reader of the responses, and hang up at the end of the block."""
         body = inputs.message(data)
-        if path == SESSION_PATH:
+        if path == PATHS["Session/Stream"]:
             body = inputs.message(ClientBatch(open=self._sessions.get(user, Open())).SerializeToString()) + body
         return self._connection(
             _START + inputs.call(1, inputs.header_block(path, [("token", self.tokens[user])]), body)

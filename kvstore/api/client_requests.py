@@ -218,14 +218,14 @@ class ClientRequests:
     def _deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
         for response in responses:
             match response:
-                case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
+                case WriteApplied():  # the usual two responses; capturing fields in the pattern is slower
                     result = response.result
                     if type(result) is Rejection and result.outcome_unknown:  # etcd's clients know only etcd's errors
                         self.failed_writes += 1
                         result = Rejection((lost := LeadershipLost()).code, lost.message, outcome_unknown=True)
                     self._writes.resolve(response.write, result)
-                case ReadAllowed(request_id):
-                    self._reads.resolve(request_id, None)
+                case ReadAllowed():
+                    self._reads.resolve(response.request_id, None)
                 case LeasesRenewed(request_id, ttls_s):
                     self._renewals.resolve(request_id, ttls_s)
                 case MembershipResult(request_id, outcome):

@@ -1,7 +1,7 @@
 """etcd's KV service. `kvstore.api.pipeline` checks and executes its reads and writes."""
 
-from collections.abc import AsyncIterator, Callable, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Sequence
+from functools import lru_cache, partial
 from typing import Final, cast
 
 from kvproto.command_pb2 import Entry
@@ -16,6 +16,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
+from kvstore.api.backend import Backend, HeaderFields
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
@@ -24,6 +25,7 @@ from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.put_batch import merge_puts
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
+_FIELD_PREFIX_BYTES: Final = 2  # the tag and the length of a short field
 _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
 
 
@@ -46,14 +48,11 @@ class KvService(Pipeline):
         gets: list[Request] = []
         others: list[Request] = []
         for request in requests:
-            message = request.message
-            (gets if message.key and len(message.ListFields()) == 1 + bool(message.limit) else others).append(request)
-        await self.read([_MergedGets(gets, self._encode_empty_range), *others] if gets else others, context)
-
-    def _encode_empty_range(self) -> bytes:
-        response = self._fill_header(RangeResponse())
-        response.header.revision = self._backend.store.revision
-        return response.SerializeToString()
+            message, key = request.message, request.message.key
+            has_only_key = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)  # which is faster than listing fields
+            is_get = key and (has_only_key or len(message.ListFields()) == 1 + bool(message.limit))
+            (gets if is_get else others).append(request)
+        await self.read([_MergedGets(gets, self._backend), *others] if gets else others, context)
 
     async def range_stream(
         self, requests: AsyncIterator[RangeRequest], context: Context
@@ -138,15 +137,23 @@ class _MergedPuts(Request):
         return self._puts
 
 
+@lru_cache(maxsize=1)
+def _encode_empty_range(fields: HeaderFields, revision: int) -> bytes:
+    header = (response := RangeResponse()).header
+    header.cluster_id, header.member_id, header.raft_term = fields
+    header.revision = revision
+    return response.SerializeToString()
+
+
 class _MergedGets(Gets):
     as_records = True
 
-    def __init__(self, gets: list[Request], encode_empty_range: Callable[[], bytes]) -> None:
+    def __init__(self, gets: list[Request], backend: Backend) -> None:
         self.keys, self._gets = [get.message.key for get in gets], gets
-        self._encode_empty_range = encode_empty_range
+        self._backend = backend
 
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
-        empty = self._encode_empty_range()
+        empty = _encode_empty_range(self._backend.header_fields(), self._backend.store.revision)
         for get, value in zip(self._gets, values, strict=False):
             get.answer(b"".join((empty, value[0], _COUNT_OF_ONE)) if value[0] else empty)
         del self.keys[: len(values)], self._gets[: len(values)]

@@ -105,9 +105,8 @@ class ReadPacer:
             return await run_in_slices(_counted(start(), account, allowance), account)
         async with self._connection_queues.setdefault(account, asyncio.Lock()):
             while True:
-                await account.wait_until(
-                    account.can_build_large_response
-                )  # outside the queues, where it would hold up others
+                # It waits outside the queues, where it would hold up others.
+                await account.wait_until(account.can_build_large_response)
                 async with allowance.restart_queue, self._restart_queue:
                     if account.can_build_large_response():
                         return await run_in_slices(_counted(start(), account, None), account)

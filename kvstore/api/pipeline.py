@@ -105,6 +105,9 @@ class Pipeline(Service):
     ) -> list[Request]:
         valid = []
         for request in requests:
+            if request.message is None:  # `Gets` are valid by construction
+                valid.append(request)
+                continue
             try:
                 if request.footprint is None:  # otherwise it was validated to find out whether it reads or writes
                     self._check_message(request)

@@ -278,14 +278,14 @@ class Replica:
                 # While backlogged, leave it to retransmission or catch-up to bring these slots again.
                 if not self.is_backlogged:
                     self._paxos.receive(sender, message, now)
+            case ReadIndex() | ReadIndexReply() | Forward() | ForwardRejected() | RenewLeases() | RenewLeasesReply():
+                self._router.receive(sender, message, now)
             case PreVote() if self.leader is not None and not self.health.is_leader_working:
                 # The leader does not hand over unless it sees a working quorum, but the sender may reach one.
                 self._paxos.on_link_lost(self.leader, now)
                 self._paxos.receive(sender, message, now)
             case Prepare() if self.log_queue.is_full:
                 pass  # the candidate asks again
-            case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
-                self._router.receive(sender, message, now)
             case Receiving():
                 self._paxos.receive(sender, message, now)
                 self._router.on_slow_transfer(sender, now)

@@ -186,10 +186,8 @@ class StoreReader:
 
     # Keys
 
-    def get(self, key: bytes, *, as_record: bool = False) -> tuple[bytes, int, int, int, int]:
+    def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
         """Return a key's current (value, create revision, mod revision, version, lease). An absent key has version 0.
-
-        With `as_record`, the value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
 
         Raises:
             KeyNotProvided: If `key` is empty.
@@ -197,20 +195,26 @@ class StoreReader:
         if not key:
             raise KeyNotProvided
         try:
-            return self._keyspace.get(key, as_record=as_record)
+            return self._keyspace.get(key)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
 
     def get_first(
         self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool
     ) -> list[tuple[bytes, int, int, int, int]]:
-        """Run `get` for the first of `keys`, until the values exceed `bytes_max` in total."""
+        """Read the first of `keys`, none of which is empty, like `get`, until the values exceed `bytes_max` in total.
+
+        With `as_records`, each value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
+        """
         found = []
-        for key in keys:
-            found.append(row := self.get(key, as_record=as_records))
-            bytes_max -= len(row[0])
-            if bytes_max < 0:
-                break
+        try:
+            for key in keys:
+                found.append(row := self._keyspace.get(key, as_record=as_records))
+                bytes_max -= len(row[0])
+                if bytes_max < 0:
+                    break
+        except sqlite3.Error as error:
+            raise self._database.on_error(error) from error
         return found
 
     def range(self, request: RangeRequest) -> RangeResponse:

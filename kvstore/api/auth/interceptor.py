@@ -8,7 +8,7 @@ It also enforces the gRPC metadata with which a client requires a leader or a pa
 """
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -63,12 +63,13 @@ class AuthInterceptor(Service):
 
     def identify(self, context: Context) -> bool:
         """Move the account if the local state already knows the caller, and return whether it does."""
-        with suppress(AccessDenied):
-            if self._backend.store.auth.is_enabled:
+        if self._backend.store.auth.is_enabled:
+            try:
                 self._identify(Policy.USER, find_token(context), context)
-            self._log_in(context)
-            return True
-        return False
+            except AccessDenied:
+                return False
+        self._log_in(context)
+        return True
 
     async def authenticate(self, method: Method, context: Context) -> None:
         """Move the account, or raise `ApiError` if the method needs a login and the call has none."""

@@ -77,7 +77,8 @@ class Dispatcher:
         self.authenticator: Authenticator | None = None
         self.open_groups: dict[object, Any] = {}  # those that further calls may join
         self.requests_in_flight = self.streams = 0
-        self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.loop = asyncio.get_running_loop()  # which costs a system call before Python 3.12
+        self.stopping: asyncio.Future[None] = self.loop.create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
         self.metrics = metrics
         self.bytes_received = self.bytes_sent = 0

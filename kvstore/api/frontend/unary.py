@@ -240,7 +240,7 @@ class CallGroup:
             self._measurement.end(1, response.code)
         elif response is not None:
             if not self._unflushed and self._calls:  # the others may have to wait
-                asyncio.get_running_loop().call_soon(self._flush)
+                self._dispatcher.loop.call_soon(self._flush)
             self._unflushed[call.connection] = None
             self._succeeded_count += 1
 

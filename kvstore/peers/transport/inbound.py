@@ -149,8 +149,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
             self._calls.send(self._ack_stream_id, b"")
         for event in self._receive(data):
             match event:
-                case MessageReceived(stream_id, message):
-                    self._deliver(stream_id, message)
+                case MessageReceived():  # the usual event; capturing its fields in the pattern is slower
+                    self._deliver(*event)
                 case CallStarted(stream_id, headers):
                     self._start_call(stream_id, headers.path)
                 case UnaryCallReceived(stream_id, headers, message):

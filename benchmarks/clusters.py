@@ -85,7 +85,7 @@ class Cluster(LocalCluster):
         """Start all nodes without waiting for them."""
         if self._round_trip_ms is not None:
             routes = (f"{self._port(i) + _PROXY_PORT_OFFSET}:{self._port(i) + 1}" for i in self.node_ids)
-            command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
+            command = [sys.executable, "-m", "benchmarks.tcp_proxy", str(self._round_trip_ms), *routes]
             self._proxy = processes.spawn(
                 command, log=self.data_dir / "proxy.log", environment={"PYTHONPATH": str(ROOT)}
             )

@@ -11,7 +11,7 @@ from kvclient._connection.calls import TXN_METHOD, Call
 from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks.load.channel import Channel
-from tests.tcp_proxy import TcpProxy
+from benchmarks.tcp_proxy import TcpProxy
 from tests.virtual.distant import DistantCluster
 from tests.waiting import until
 

@@ -7,20 +7,36 @@ data and forwarded writes. A black hole passes no data at all; *upstream* is the
 import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Self
 
 import pytest
+from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
-from tests.tcp_proxy import ProxiedConnection, TcpProxy
+from benchmarks.tcp_proxy import ProxiedConnection, TcpProxy
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import until
 
 _RECOVERY_S = 2.0
 # Indexes into `links` in `ProxiedCluster.check`.
 _ALL = _CONSENSUS_TO_FOLLOWER, _BULK_TO_FOLLOWER, _CONSENSUS_TO_LEADER, _BULK_TO_LEADER = range(4)
+_HTTP2_PREFACE_BYTES = 24
+_FRAME_HEADER_BYTES = 9  # a 3-byte payload length, then the type, flags and stream id
+_GRPC_HEADER_BYTES = 5
+
+
+def handshake(connection: ProxiedConnection) -> pb.Handshake:
+    """Return the peer protocol's handshake from the first HTTP/2 DATA frame; empty if there is none."""
+    data = connection.dialer.first_bytes[_HTTP2_PREFACE_BYTES:]
+    while len(data) >= _FRAME_HEADER_BYTES:
+        end = _FRAME_HEADER_BYTES + int.from_bytes(data[:3])
+        if data[3] == 0:  # the frame type DATA
+            with suppress(DecodeError):
+                return pb.Frame.FromString(data[_FRAME_HEADER_BYTES + _GRPC_HEADER_BYTES : end]).handshake
+        data = data[end:]
+    return pb.Handshake()
 
 
 class ProxiedCluster(VirtualCluster):
@@ -77,9 +93,11 @@ class ProxiedCluster(VirtualCluster):
         """Allow the proxies on the peer ports."""
 
     def _live_connections(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
-        healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
+        healthy = [
+            c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.transport.is_closing())
+        ]
         # The handshake carries the dialer's acceptor id, which in this test equals its node id.
-        return [c for c in healthy if (c.handshake.acceptor_id, c.handshake.channel) == (sender, channel)]
+        return [c for c in healthy if (handshake(c).acceptor_id, handshake(c).channel) == (sender, channel)]
 
     async def _probe_all_nodes(self) -> None:
         await asyncio.gather(*map(self._put_and_get, self.node_ids))

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.tcp_proxy import TcpProxy
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.net.resolver import Resolver
@@ -20,7 +21,6 @@ from kvstore.server.config import ServerConfig
 from kvstore.server.settings import StartError
 from kvstore.server.startup import ClusterExists, ClusterMismatch, check_may_found
 from tests.server.helpers import node_config, running_server
-from tests.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 
@@ -94,7 +94,7 @@ async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.M
         return ["::1", host]
 
     async def connect_from_afar(make_protocol, *address, **options):
-        if options or isinstance(make_protocol(), asyncio.StreamReaderProtocol):  # the client, or a proxy
+        if options:  # only the client and the proxies pass keyword arguments
             return await connect(make_protocol, *address, **options)
         host, port = address
         await asyncio.sleep(0.7)  # TCP's handshake

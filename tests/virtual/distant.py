@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Self
 
-from tests.tcp_proxy import TcpProxy
+from benchmarks.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
 
 

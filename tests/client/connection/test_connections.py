@@ -13,12 +13,12 @@ from grpc import StatusCode
 from kvclient import AsyncClient, Client, KvError
 from kvclient._connection import grpc
 
+from benchmarks.tcp_proxy import TcpProxy
 from kvstore.api.frontend import Frontend
 from tests.api.fake_replica import etcd_methods
 from tests.client.etcd import etcd
 from tests.client.servers import Reject, api_server, scripted_server, unused_endpoint
 from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, run_cluster
-from tests.tcp_proxy import TcpProxy
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 

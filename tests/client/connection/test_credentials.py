@@ -19,12 +19,12 @@ from kvclient._connection.context import ClientContext
 from kvclient._connection.credentials import Credentials
 from kvclient.errors import AuthenticationFailed, TlsError, Unauthenticated
 
+from benchmarks.tcp_proxy import TcpProxy
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.client.etcd import etcd
 from tests.client.servers import expect_error_at_deadline, shared_loop, unused_endpoint
-from tests.tcp_proxy import TcpProxy
 from tests.waiting import WAIT_S
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, KvError, Unavailable
 
-from tests.tcp_proxy import TcpProxy
+from benchmarks.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 

@@ -10,18 +10,12 @@ import pytest
 from kvclient import AsyncClient, Compare, Get
 from kvclient._connection import grpc
 
-from tests.tcp_proxy import TcpProxy
+from benchmarks.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
 
 MB = 1_000_000
 VALUE = bytes(MB)
 each_transport = pytest.mark.parametrize("exactly_once", [True, False], ids=["stream", "unary"])
-
-
-def slow_link(endpoint: str, bytes_per_s: float) -> TcpProxy:
-    proxy = TcpProxy(endpoint, bytes_per_s=bytes_per_s)
-    proxy.read_bytes = int(bytes_per_s / 10)
-    return proxy
 
 
 @asynccontextmanager
@@ -31,7 +25,7 @@ async def behind_slow_links(
     """Yield a client that reaches each node through a proxy. It starts at a follower, and learns of the leader."""
     async with AsyncExitStack() as stack:
         nodes = [*cluster.followers, cluster.leader]
-        proxies = [slow_link(cluster.endpoint(node_id), bytes_per_s) for node_id in nodes]
+        proxies = [TcpProxy(cluster.endpoint(node_id), bytes_per_s=bytes_per_s) for node_id in nodes]
         endpoints = [await stack.enter_async_context(proxy.listening()) for proxy in proxies]
         client = await stack.enter_async_context(AsyncClient(endpoints, **options))
         # The nodes advertise their own addresses, which would bypass the proxies.
@@ -146,7 +140,8 @@ async def test_small_calls_overtake_large_responses(virtual_cluster, monkeypatch
     async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, exactly_once=False) as (client, proxies):
         async with client.lease(ttl=5):
             for connection in proxies[0].connections:  # or the link itself would queue megabytes
-                connection.listener.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)
+                sock = connection.listener.transport.get_extra_info("socket")
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)
             listing = asyncio.gather(*(client.get("large/", prefix=True) for _ in range(lists)))
             while not listing.done():
                 started_at = loop.time()

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from benchmarks.tcp_proxy import TcpProxy
 from kvstore.peers.transport import snapshots, watchdog
 from kvstore.peers.transport.codec import encode
 from kvstore.peers.transport.connector import Connector
@@ -27,7 +28,6 @@ from tests.peers.transport.peers import (
     running_listener,
 )
 from tests.peers.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
-from tests.tcp_proxy import TcpProxy
 from tests.waiting import until
 
 _STALL_REASON = "the peer answers on a new one"

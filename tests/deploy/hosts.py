@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.launcher import Launcher
 from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S
 
@@ -29,37 +30,24 @@ NEEDS_NAMESPACES = [
 _CLONE_NEWNET = 0x40000000
 
 
-class Host:
+class Host(Launcher):
     """Network and mount namespaces in which commands run as `user` (`UID:GID`) with the environment `env`."""
 
     def __init__(self, directory: Path, address: str, namespaces_pid: int, user: str) -> None:
+        super().__init__(directory.with_suffix(".log"), f"{address}:2379")
         self.address = address
         self.interface = directory.name  # the bridge's end of the host's link
         self.env: dict[str, str] = {}
-        self.process: subprocess.Popen[bytes] | None = None
-        self.log = directory.with_suffix(".log")
         self._enter = ("nsenter", f"--target={namespaces_pid}", "--net", "--mount", "chroot", f"--userspec={user}")
         self._directory = directory
 
     def start(self, command: Sequence[str]) -> None:
         """Start the host's main process."""
-        with self.log.open("ab") as log:
-            # Linux shares the cores between sessions, so each host gets a share of its own, as a container does.
-            self.process = subprocess.Popen(self.inside(command), stdout=log, stderr=log, start_new_session=True)
+        self._spawn(self.inside(command), {})
 
     def run(self, *command: str) -> str:
         """Run a command to its end and return its output, or raise `CalledProcessError`."""
         return subprocess.check_output(self.inside(command), text=True, timeout=2 * WAIT_S)
-
-    def stop(self) -> int:
-        """Send SIGTERM to the main process and return its exit status."""
-        self.process.terminate()
-        return self.process.wait(WAIT_S)
-
-    def kill(self) -> None:
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
 
     def unplug(self) -> None:
         """Leave the network, so that packets to this address go unanswered."""
@@ -118,7 +106,7 @@ class Network:
         subprocess.run(["ip", "link", "set", root.name, "master", "bridge0", "up"], check=True)
         host = Host(root, address, holder.pid, user)
         self.hosts.append(host)
-        self._cleanup.callback(host.kill)
+        self._cleanup.callback(host.close)
         return host
 
 
@@ -136,8 +124,4 @@ def private_network(directory: Path) -> Iterator[Network]:
             "address add 10.0.0.1/24 dev bridge0\n"
         )
         subprocess.run(["ip", "-batch", "-"], input=script, text=True, check=True)
-        try:
-            yield Network(directory, cleanup)
-        finally:
-            for log in sorted(directory.glob("host*.log")):
-                print(f"--- {log.stem}", *log.read_text().splitlines()[-12:], sep="\n")
+        yield Network(directory, cleanup)

@@ -81,7 +81,7 @@ class Kubelet:
         wanted = {pod["metadata"]["uid"]: pod for pod in self._get("pods")["items"]}
         for name, pod in list(self.pods.items()):
             if pod.metadata["uid"] not in wanted:
-                assert pod.host.stop() == 0
+                pod.host.stop()
                 pod.host.unplug()
                 del self.pods[name]
         for manifest in wanted.values():
@@ -98,7 +98,8 @@ class Kubelet:
         volumes = {volume["name"]: self._volume(volume, metadata["uid"], group) for volume in spec["volumes"]}
         host = None
         for container in (*spec.get("initContainers", ()), *spec["containers"]):
-            assert host is None or host.process.wait(TIMEOUT_S) == 0, "an init container has failed"
+            if host is not None:  # an init container
+                host.wait_exit(status=0)
             mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
             host = self._network.add_host(user=user, mounts=mounts)
             host.env = self._environment(container, metadata)
@@ -140,7 +141,7 @@ class Kubelet:
 
     def _report_status(self, pod: Pod, reported: dict) -> None:
         """Probe a pod, and update its status in the apiserver if that differs from `reported`."""
-        name, exit_status = pod.metadata["name"], pod.host.process.poll()
+        name, exit_status = pod.metadata["name"], pod.host.exit_status
         if pod.spec["restartPolicy"] == "Never":
             assert not exit_status, f"{name} has failed"
         else:

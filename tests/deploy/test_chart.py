@@ -147,7 +147,7 @@ def release(tmp_path: Path) -> Iterator[Release]:
             kubelet = Kubelet(plane, network, tmp_path)
             kubelet.run_until(lambda: plane.request("GET", f"{NAMESPACE_PATH}/serviceaccounts")["items"])
             yield Release(plane, kubelet)
-        assert not [host.log for host in network.hosts if "Traceback" in host.log.read_text()]
+        assert not [host.interface for host in network.hosts if "Traceback" in host.output]
 
 
 @pytest.mark.release("deployments")
@@ -176,7 +176,7 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     # Changing any server flag causes a rolling restart.
     release.helm_upgrade(f"extraArgs={{{LONG_ELECTION_TIMEOUT},--log-retention-slots=100}}")
     release.wait_rollout(replicas=3, ready_min=2)
-    assert all(host.process.returncode == 0 for host in first_hosts.values())
+    assert all(host.exit_status == 0 for host in first_hosts.values())
 
     release.kubelet.unschedulable.clear()
     release.helm_upgrade("replicas=5")  # on the volumes that the removed nodes left

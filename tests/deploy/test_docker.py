@@ -61,7 +61,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
             host.start(service["command"])
             return host
 
-        assert up("certs").process.wait() == 0
+        up("certs").wait_exit(status=0)
         first = up("kv1")
         block_until(lambda: "waiting for initial members" in first.http_get(METRICS_PORT, "/readyz"))
         assert not is_healthy(first)
@@ -69,9 +69,9 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
             wait_healthy(host)
         first.run("kv-client", "put", "greeting", "hello")
 
-        assert first.stop() == 0
+        first.stop()
         shutil.rmtree(tmp_path / "data1")
-        assert up("certs").process.wait() == 0
+        up("certs").wait_exit(status=0)
         wait_healthy(up("kv1"))
         hosts["kv2"].kill()
         assert hosts["kv1"].run("kv-client", "get", "greeting") == "hello\n"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.hosts import NEEDS_NAMESPACES, Host, private_network
-from tests.waiting import WAIT_S, block_until
+from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
+from tests.waiting import WAIT_S
 
 pytestmark = [*NEEDS_NAMESPACES, pytest.mark.slow]
 
@@ -19,15 +19,6 @@ def service_directory(path: Path) -> Path:
     path.mkdir(mode=0o700)
     os.chown(path, SERVICE_ID, SERVICE_ID)
     return path
-
-
-def wait_readyz(host: Host, *texts: str) -> None:
-    def has_texts() -> bool:
-        assert host.process.poll() is None, "the node has exited"
-        response = host.http_get(2379, "/readyz")
-        return all(text in response for text in texts)
-
-    block_until(has_texts)
 
 
 def test_own_name_that_resolves_to_loopback_is_explained(tmp_path: Path) -> None:
@@ -51,14 +42,14 @@ def test_own_name_that_resolves_to_loopback_is_explained(tmp_path: Path) -> None
             host.start(("kv-server", f"--id={n}", *flags))
         for n, host in hosts.items():
             refusals = (f"kv{m}:2380: connection refused" for m in hosts if m != n)
-            wait_readyz(host, *refusals, "listens for peers on 127.0.1.1:2380", "--listen-peer 0.0.0.0:2380")
+            host.wait_health_response(*refusals, "listens for peers on 127.0.1.1:2380", "--listen-peer 0.0.0.0:2380")
 
         for n, host in hosts.items():
-            assert host.stop() == 0
+            host.stop()
             host.start(("kv-server", f"--id={n}", *flags, "--listen-peer", "0.0.0.0:2380"))
 
         for host in hosts.values():
-            wait_readyz(host, "200 ok")
+            host.wait_voting()
 
 
 def test_node_starts_on_what_root_has_restored_or_forced(tmp_path: Path) -> None:
@@ -70,7 +61,7 @@ def test_node_starts_on_what_root_has_restored_or_forced(tmp_path: Path) -> None
 
     def serve(name: str) -> None:
         host.start(("kv-server", f"--data-dir=/data/{name}", "--listen-client=0.0.0.0:2379", "--insecure"))
-        wait_readyz(host, "200 ok")
+        host.wait_voting()
 
     with private_network(tmp_path) as network:
         host = network.add_host(user=f"{SERVICE_ID}:{SERVICE_ID}", mounts={"/data": home})
@@ -85,4 +76,4 @@ def test_node_starts_on_what_root_has_restored_or_forced(tmp_path: Path) -> None
         for name in ("first", "new/restored"):
             serve(name)
             assert "hello" in host.run("kv-client", "get", "greeting")
-            assert host.stop() == 0
+            host.stop()

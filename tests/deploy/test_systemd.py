@@ -55,7 +55,7 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
             host = hosts[machine.name] = network.add_host(user=SERVICE_USER, mounts=mounts)
             host.start(settings(SERVER, "ExecStart"))
         network.set_host_names({name: host.address for name, host in hosts.items()})
-        block_until(lambda: "ready to serve" in host.log.read_text())
+        block_until(lambda: "ready to serve" in host.output)
         assert host.run("curl", "-fs", "--retry", "60", "--retry-delay", "1", "127.0.0.1:2381/readyz") == "ok\n"
 
         host.env = dict(pair.split("=") for pair in settings(BACKUP, "Environment"))
@@ -63,4 +63,4 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
         host.run(*settings(BACKUP, "ExecStart"))
         (backup,) = (machine / "kvstore-backups").iterdir()
         assert b"hello from kv1" in backup.read_bytes()
-        assert host.stop() == 0
+        host.stop()

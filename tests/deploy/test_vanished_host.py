@@ -17,11 +17,11 @@ VERDICT = "the leader's host does not answer"
 
 def find_leader(among: list[Host]) -> Host:
     def leads(host: Host) -> bool:
-        return "\netcd_server_is_leader 1" in host.http_get(2379, "/metrics")
+        return "\netcd_server_is_leader 1" in host.http("/metrics")
 
     def is_settled() -> bool:
         leaders[:] = filter(leads, among)
-        return len(leaders) == 1 and all(host.http_get(2379, "/readyz").startswith("200") for host in among)
+        return len(leaders) == 1 and all(host.http("/readyz").startswith("200") for host in among)
 
     leaders: list[Host] = []
     block_until(is_settled)
@@ -45,11 +45,11 @@ def running_hosts(directory: Path, *, election_timeout_ms: int) -> Iterator[list
 def test_stopped_leader_is_not_reported(tmp_path: Path) -> None:
     with running_hosts(tmp_path, election_timeout_ms=3000) as hosts:
         stopped = find_leader(hosts)
-        stopped.process.send_signal(signal.SIGSTOP)
+        stopped.send_signal(signal.SIGSTOP)
         find_leader([host for host in hosts if host is not stopped])
-        stopped.process.send_signal(signal.SIGCONT)
+        stopped.send_signal(signal.SIGCONT)
         find_leader(hosts)
-        assert not any(VERDICT in host.log.read_text() for host in hosts)
+        assert not any(VERDICT in host.output for host in hosts)
 
 
 def test_unplugged_leader_is_reported(tmp_path: Path) -> None:
@@ -60,4 +60,4 @@ def test_unplugged_leader_is_reported(tmp_path: Path) -> None:
         unplugged.unplug()
         others = [host for host in hosts if host is not unplugged]
         find_leader(others)
-        assert any(VERDICT in host.log.read_text() for host in others)
+        assert any(VERDICT in host.output for host in others)

@@ -1,7 +1,6 @@
 """Nodes that a test starts one by one with their own command lines, as an operator would."""
 
 import shutil
-import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,24 +11,21 @@ import grpc
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
-from kvstore.system import processes
-from tests.e2e import fork_server
 from tests.e2e.clusters import KV_SERVER, LONG_ELECTION_TIMEOUT, call_rpc
-from tests.http_client import fetch_status_and_body
-from tests.waiting import WAIT_S, block_until
+from tests.e2e.launcher import Launcher
+from tests.waiting import WAIT_S
 
 ETCD_COMPATIBLE_COMMAND = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
 
 
-class Node:
+class Node(Launcher):
     """One machine: a data directory, a client and a peer address, and at most one process."""
 
     def __init__(self, directory: Path, port: int) -> None:
+        super().__init__(directory.with_suffix(".log"), f"{HOST}:{port}")
         self.directory = directory
-        self.client_address, self.peer_address = f"{HOST}:{port}", f"{HOST}:{port + 1}"
-        self.process: processes.Process | None = None
+        self.peer_address = f"{HOST}:{port + 1}"
         self.command: Sequence[str] = ()
-        self._output_path = directory.with_suffix(".log")
 
     def start(self, *flags: object, **environment: str) -> "Node":
         return self.run((*KV_SERVER, f"--data-dir={self.directory}", *map(str, flags)), **environment)
@@ -47,61 +43,16 @@ class Node:
 
     def run(self, command: Sequence[str], **environment: str) -> "Node":
         """Kill the current process, and start `command`. Its output replaces the previous `output`."""
-        self.kill()
         self.command = command
-        self._output_path.write_bytes(b"")
-        self.process = fork_server.spawn(
-            command, log=self._output_path, environment=LONG_ELECTION_TIMEOUT | environment
-        )
+        self._spawn(command, LONG_ELECTION_TIMEOUT | environment)
         return self
 
     def restart(self, *more_flags: str, **environment: str) -> "Node":
         return self.run((*self.command, *more_flags), **environment)
 
-    def kill(self) -> None:
-        if self.process is not None:
-            processes.stop([self.process], timeout_s=0)
-
-    def stop(self, stop_signal: signal.Signals = signal.SIGTERM) -> None:
-        """Send a signal, and check that the process exits cleanly."""
-        processes.send_signal(self.process, stop_signal)
-        self.wait_exit(status=0)
-
-    @property
-    def has_exited(self) -> bool:
-        return self.process is not None and not processes.is_alive(self.process)
-
     def wipe(self) -> None:
         self.kill()
         shutil.rmtree(self.directory)
-
-    @property
-    def output(self) -> str:
-        return self._output_path.read_text()
-
-    def wait_exit(self, *, status: int) -> str:
-        """Check that the process exits with `status`, and return its output."""
-        assert fork_server.wait_exit(self.process) == status
-        assert "Traceback" not in self.output
-        return self.output
-
-    def wait_health_response(self, text: str, path: str = "/readyz") -> None:
-        """Wait until the response of a health endpoint contains `text`."""
-
-        def has_text() -> bool:
-            assert not self.has_exited, "the node has exited"
-            return text in self.http(path)
-
-        block_until(has_text)
-
-    def wait_voting(self) -> "Node":
-        """Wait until `/readyz` succeeds, which means that the node has caught up and votes."""
-        self.wait_health_response("200 ok")
-        return self
-
-    def http(self, path: str, body: str | None = None) -> str:
-        """Return the status code and the body of an HTTP request, or an empty string if nothing listens."""
-        return fetch_status_and_body(f"http://{self.client_address}{path}", body)
 
     def call_rpc(self, method: str, request: Any) -> Any:
         with grpc.insecure_channel(self.client_address, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
@@ -135,7 +86,5 @@ def unstarted_nodes(directory: Path, *, count: int = 6) -> Iterator[dict[int, No
     try:
         yield nodes
     finally:
-        for number, node in nodes.items():
-            node.kill()
-            if node.process is not None:
-                print(f"--- machine {number}", *node.output.splitlines()[-20:], sep="\n")
+        for node in nodes.values():
+            node.close()

@@ -40,7 +40,7 @@ def start_first_member(program: Sequence[str], node: Node) -> None:
 
 
 def wait_started(node: Node, *names: str) -> None:
-    node.wait_health_response('"health":"true"', "/health")
+    node.wait_health_response('"health":"true"', path="/health")
     block_until(lambda: {member.name for member in node.member_rpc("List").members} == set(names))
 
 

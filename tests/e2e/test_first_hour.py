@@ -38,10 +38,8 @@ def terminals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Termi
         try:
             yield terminals
         finally:
-            for number, terminal in terminals.items():
-                terminal.kill()
-                if terminal.process is not None:
-                    print(f"--- terminal {number}", *terminal.output.splitlines()[-12:], sep="\n")
+            for terminal in terminals.values():
+                terminal.close()
 
 
 @pytest.fixture
@@ -57,7 +55,7 @@ def start(terminal: Node, command: str) -> Node:
 
 def wait_for(terminal: Node, pattern: str) -> re.Match[str]:
     def search() -> re.Match[str] | None:
-        assert not terminal.has_exited, terminal.output
+        assert terminal.exit_status is None, terminal.output
         return re.search(pattern, terminal.output)
 
     return block_until(search)

@@ -73,5 +73,5 @@ def test_lost_name_does_not_keep_the_flags_from_being_read(
     """A list without this node's entry has its names resolved, to learn how the other nodes spell this host."""
     (tmp_path / "lost.test").touch()
     nodes[1].start("--id=1", "--listen-peer", nodes[1].peer_address, "--peers=2=lost.test:2380", **dns)
-    nodes[1].wait_health_response("200", "/livez")
+    nodes[1].wait_health_response("200", path="/livez")
     nodes[1].stop()

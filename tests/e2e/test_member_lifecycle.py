@@ -95,7 +95,7 @@ def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
 def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
     one.start("--id=1", f"--peers=1={one.peer_address}").wait_voting().put_test_key("first")
-    two.join("--learner", node_id=2, via=one).wait_health_response("200 ok", "/readyz?exclude=non_learner")
+    two.join("--learner", node_id=2, via=one).wait_health_response("200 ok", path="/readyz?exclude=non_learner")
     assert "non_learner failed" in two.http("/readyz")
     assert two.get_test_key() == "first"
     assert details_of(two, 2).role == rpc.MemberDetails.LEARNER
@@ -106,7 +106,7 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
     assert details_of(one, 2).lag_slots > 0
     assert "in sync with leader" in rejected_change(one, "Promote", ID=2)
 
-    two.restart().wait_health_response("200 ok", "/readyz?exclude=non_learner")
+    two.restart().wait_health_response("200 ok", path="/readyz?exclude=non_learner")
     assert not any(member.isLearner for member in two.member_rpc("Promote", ID=2).members)
     assert two.wait_voting().get_test_key() == "second"
 

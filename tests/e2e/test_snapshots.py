@@ -136,7 +136,7 @@ def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(nodes: dic
     dialed.restart()  # its --join is outdated, but the new member dials it
     for joiner in (named, dialed):
         block_until(lambda: "installed snapshot" in joiner.output)  # noqa: B023
-    dialed.wait_health_response("200 ok", "/readyz?exclude=non_learner")
+    dialed.wait_health_response("200 ok", path="/readyz?exclude=non_learner")
     assert dialed.get_test_key() == "value"
 
 

@@ -248,7 +248,7 @@ def test_node_without_quorum_is_not_ready(data_dir: Path, nodes: dict[int, Node]
     block_until(lambda: "waiting for a quorum to elect a leader" in node.output)
 
     assert "ready to serve" not in node.output
-    node.wait_health_response("200 ok", "/livez")
+    node.wait_health_response("200 ok", path="/livez")
     assert len(node.member_rpc("List").members) == 3
 
 

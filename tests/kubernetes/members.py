@@ -126,7 +126,7 @@ class KubeadmMembers:
 
     def etcdctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run etcdctl against the running members."""
-        urls = ",".join(url for name, url in self.urls.items() if self.hosts[name].process.poll() is None)
+        urls = ",".join(url for name, url in self.urls.items() if self.hosts[name].exit_status is None)
         flags = (f"--endpoints={urls}", "--dial-timeout=20s", "--command-timeout=20s", *self.tls_flags)
         return subprocess.run(
             ["etcdctl", *flags, *arguments], capture_output=True, text=True, timeout=2 * WAIT_S, check=False
@@ -138,4 +138,4 @@ class KubeadmMembers:
 
     def _wait_healthy(self) -> None:
         block_until(lambda: self.etcdctl("endpoint", "health").returncode == 0)
-        assert all(host.process.poll() is None for host in self.hosts.values()), "a member has exited"
+        assert all(host.exit_status is None for host in self.hosts.values()), "a member has exited"

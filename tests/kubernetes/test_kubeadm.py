@@ -50,7 +50,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
 
         def run(*command: object) -> str:
             """Return the command's output, or an empty string if it fails."""
-            assert not any(node.has_exited for node in nodes.values())
+            assert all(node.exit_status is None for node in nodes.values())
             result = subprocess.run([*inside, *command], stdout=subprocess.PIPE, text=True, timeout=WAIT_S, check=False)
             return "" if result.returncode else result.stdout
 

@@ -78,7 +78,8 @@ class Handover:
         if impairments == (Impairment.SLOW_DISK,):
             fitter = [voter for voter in fitter if _is_faster_or_preferred(voter, progress)]
         if fitter and not impairments:
-            fitter = [voter for voter in fitter if voter not in self._nearby_minority(progress)]
+            nearby = self._nearby_minority(progress)
+            fitter = [voter for voter in fitter if voter not in nearby]
         if fitter and not is_retiring and not self._has_working_quorum(progress, now):
             fitter = []
         since = self._fitter_since = {voter: self._fitter_since.get(voter, now) for voter in fitter}

@@ -109,6 +109,8 @@ class Backend(StateBackend, Protocol):
     """Unless empty, why calls that would wait for this node to apply the log must fail with `CannotApply`."""
     cannot_apply_listeners: Listeners
     """Notified when that begins."""
+    progress_listeners: Listeners
+    """Notified when this node, as the leader, applies slots or hears that a large message of its own is arriving."""
 
     async def write(self, entry: Entry) -> Message:
         """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.

@@ -38,7 +38,7 @@ from kvstore.api.pacing import yield_to_requests
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead, Role
-from kvstore.paxos.messages import Decided, DecidedEntry, Envelope, Message
+from kvstore.paxos.messages import Decided, DecidedEntry, Envelope, Message, Receiving
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, node_id_of
 from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.handshake import Channel
@@ -129,6 +129,7 @@ class Node(ClientRequests):
         self.limits = limits
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
+        self._acceptor_id = log.acceptor_id
         self.snapshots = SnapshotSender(
             replica,
             name=f"{log.acceptor_id}/{log.identity.incarnation}",
@@ -162,6 +163,8 @@ class Node(ClientRequests):
         self.membership_listeners = Listeners()
         self._apply_listeners = Listeners()
         self.health_listeners = Listeners()
+        self.progress_listeners = Listeners()
+        self._apply_listeners.add(self._notify_progress)
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
         self._has_nospace_alarm = False
@@ -181,6 +184,8 @@ class Node(ClientRequests):
             self._thrifty_sender.on_received(sender, message, voters)  # tracks which voters answer fastest
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._inbox.append(partial(self.replica.receive, sender, message))
+            if type(message) is Receiving:
+                self._notify_progress()
         if self._inbox:
             self._wake_loop()
 
@@ -516,6 +521,11 @@ class Node(ClientRequests):
                 self._notify_apply_listeners()
             except StateCorrupt as error:  # watches read the new events here
                 self.quarantine(error)
+
+    def _notify_progress(self) -> None:
+        """Notify only on the leader. A follower may be unable to forward, and the leader may not need its slow link."""
+        if self.replica.leader == self._acceptor_id:
+            self.progress_listeners.notify()
 
     async def _gather_requests(self) -> None:
         """Yield while client requests keep arriving, so that one iteration batches them.

@@ -56,6 +56,7 @@ class FakeReplica:
         self.has_caught_up = True
         self.cannot_apply = ""
         self.cannot_apply_listeners = Listeners()
+        self.progress_listeners = Listeners()
         self.quorum = asyncio.Event()
         self.quorum.set()
         self._awaiting_quorum: list[Callable[[], None]] = []

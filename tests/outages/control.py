@@ -38,7 +38,9 @@ class Trouble:
         sync_s: The range of their syncs' durations.
         busy_s: The longest that they wait for a processor, again and again.
         pause_s: The mean time between a writer's puts.
-        spreads_writers: Each writer tries another node first. Otherwise all begin with node 1.
+        spreads_writers: Each writer tries another node first. Otherwise all begin with the first of `endpoints`.
+        endpoints: The nodes that the writers are given. By default, all that are up.
+        is_shell_loop: Each put has a new client, like that of a `kv-client` command.
     """
 
     priorities: tuple[int, ...] = (1, 1, 1)
@@ -54,6 +56,8 @@ class Trouble:
     timeout_s: float = _CALL_TIMEOUT_S
     exactly_once: bool = False
     spreads_writers: bool = False
+    endpoints: tuple[int, ...] = ()
+    is_shell_loop: bool = False
 
     @classmethod
     def pick(cls, rng: Random) -> "Trouble":
@@ -182,17 +186,21 @@ class _Run:
         return max(self._cluster.node(node_id).replica.promised.round for node_id in self._up)
 
     async def _write(self, number: int, rng: Random) -> None:
-        trouble, first = self._trouble, number % len(self._up) if self._trouble.spreads_writers else 0
-        order = self._up[first:] + self._up[:first]
-        client = self._cluster.client(*order, timeout=trouble.timeout_s, exactly_once=trouble.exactly_once)
+        trouble, nodes = self._trouble, self._trouble.endpoints or self._up
+        first = number % len(nodes) if trouble.spreads_writers else 0
+        order = [*nodes[first:], *nodes[:first]]
         while True:
-            await asyncio.sleep(rng.uniform(0, 2 * trouble.pause_s))
-            try:
-                await client.put(f"key/{number}", bytes(trouble.value_bytes))
-                self._put_at.append(self._now())
-            except KvError as error:
-                self._failed_puts += 1
-                self._history.add(f"    writer {number}: {error!r}", "log")
+            client = self._cluster.client(*order, timeout=trouble.timeout_s, exactly_once=trouble.exactly_once)
+            client._context.is_transient = trouble.is_shell_loop
+            for _ in range(1) if trouble.is_shell_loop else itertools.count():
+                await asyncio.sleep(rng.uniform(0, 2 * trouble.pause_s))
+                try:
+                    await client.put(f"key/{number}", bytes(trouble.value_bytes))
+                    self._put_at.append(self._now())
+                except KvError as error:
+                    self._failed_puts += 1
+                    self._history.add(f"    writer {number}: {error!r}", "log")
+            await client.close()
 
     async def _checkpoint(self, node_id: int, rng: Random) -> None:
         node = self._cluster.node(node_id)

@@ -72,8 +72,8 @@ class ClientContext:
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
         check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
-        is_transient: Whether the client serves one shell command. It then opens a session only to write, stays with
-            its node instead of moving to the leader, and gives the session up when it closes.
+        is_transient: Whether the client serves one shell command. It then opens a session only to write, moves to
+            the leader only for a large write, and gives the session up when it closes.
     """
 
     def __init__(

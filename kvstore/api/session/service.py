@@ -36,7 +36,7 @@ class SessionService(SessionPipeline):
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
         self._report_due_at = 0.0
-        backend.add_apply_listener(self._report_progress)
+        backend.progress_listeners.add(self._report_progress)
 
     async def stream(
         self, batches: AsyncIterator[ClientBatch], context: Context
@@ -89,16 +89,11 @@ class SessionService(SessionPipeline):
             await stream.wait_closed()
 
     def _report_progress(self) -> None:
-        """Tell the clients whose writes are waiting that the log advances, if this node leads.
-
-        A client leaves a silent node and resends its writes. Their copies would join the same queue on this leader, and
-        make everyone wait longer. A follower stays silent, because it may apply the log and yet be unable to forward.
-        """
+        """Keep the clients whose writes are waiting from resending them: the copies would join the same queue."""
         if self._streams and (now := asyncio.get_running_loop().time()) >= self._report_due_at:
             self._report_due_at = now + NO_LEADER_DELAY_S
-            if self._backend.leader().is_this_node:
-                for stream in self._streams.values():
-                    stream.report_progress()
+            for stream in self._streams.values():
+                stream.report_progress()
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:
         """Raise ApiError unless the request proves that its client owns the session."""

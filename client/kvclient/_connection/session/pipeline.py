@@ -4,7 +4,8 @@ A batch is sent after the other tasks of the current loop iteration have run, so
 no task or timer of their own: one timer tracks the earliest deadline.
 
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
-its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
+its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream. Large writes
+wait briefly for the switch: through a follower they would cross its link twice, and again if they had to be resent.
 
 Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. A slow
 attempt therefore continues while the next endpoint is tried, and the first to succeed is used.
@@ -24,7 +25,7 @@ from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import LeaderHints
 from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
-from kvclient._connection.pool import ConnectionPool
+from kvclient._connection.pool import NEXT_ADDRESS_AFTER_S, ConnectionPool
 from kvclient._connection.process import start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, parse_new_cluster_id
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
@@ -59,6 +60,7 @@ class Pipeline:
         )
         self._stream: _SessionStream | None = None  # active, or still opening
         self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
+        self._first_stream: _SessionStream | None = None  # a transient client's, after it has switched
         self._slow_opens: dict[str, _SessionStream] = {}  # earlier attempts to open a new session, by endpoint
         self._reconnect: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -94,7 +96,7 @@ class Pipeline:
         if stream is None:
             if self._reconnect is None and engine.needs_stream:
                 self._stream = self._open(self._failover.endpoint)
-        else:
+        elif self._leader_stream is None or not self._leader_stream.is_awaited:
             while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
                 stream.send(batch)
             if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
@@ -113,8 +115,11 @@ class Pipeline:
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
         if self._context.is_transient and self._engine.is_idle and self._stream is not None:
-            self._closing_tasks.add(start_task(self._stream.finish(self._context.connect_timeout_s)))
-            self._stream = None
+            for stream in filter(None, (self._first_stream, self._stream)):
+                self._closing_tasks.add(start_task(stream.finish(self._context.connect_timeout_s)))
+            self._first_stream = self._stream = None
+        if self._first_stream is not None:
+            self._drop(self._first_stream)
         self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint, cause=Cause.CLIENT_CLOSED))
         if self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
@@ -230,8 +235,19 @@ class Pipeline:
             return
         addresses = self._context.allowed_addresses(leader.client_urls)
         target = self._hints.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
-        if target is not None and not self._context.is_transient:
+        if target is None:
+            return
+        if self._engine.has_large_write_queued:
             self._leader_stream = self._open(target)
+            self._leader_stream.is_awaited = True
+            self.loop.call_later(NEXT_ADDRESS_AFTER_S, self._stop_awaiting, self._leader_stream)
+        elif not self._context.is_transient:  # one small write does not repay a second connection
+            self._leader_stream = self._open(target)
+
+    def _stop_awaiting(self, stream: "_SessionStream") -> None:
+        stream.is_awaited = False
+        if stream is self._leader_stream:
+            self._advance()
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
         self._hints.mark_bad_leader_address(stream.endpoint, self.loop.time())
@@ -255,7 +271,10 @@ class Pipeline:
         old, self._leader_stream = self._stream, None
         assert old is not None, "no stream to switch from"
         assert stream.first_batch is not None, "the new stream is not open"
-        self._drop(old)
+        if self._context.is_transient and self._first_stream is None and self._engine.is_idle:
+            self._first_stream = old  # the next command starts on that node, which deletes only sessions that end there
+        else:
+            self._drop(old)
         self._engine.on_stream_lost(failure=None, now=self.loop.time())
         self._activate(stream, stream.first_batch)
 
@@ -344,6 +363,7 @@ class _SessionStream:
         self.endpoint = endpoint
         self.stall_timeout_s = stall_timeout_s
         self.has_timed_out = False  # before the session was open
+        self.is_awaited = False  # whether the queued calls wait for this stream instead of using the current one
         self.first_batch: ServerBatch | None = None
         self._pipeline = pipeline
         self._pool = pool

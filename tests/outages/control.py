@@ -80,7 +80,9 @@ class Trouble:
             priorities=(rng.choice((1, 2)), *(rng.choice((0, 1, 1)) for _ in nodes[1:])),
             down=down,
             slow=slow,
-            exactly_once=rng.random() < 0.5,
+            # Only sessions move to the leader. Over a distance, other writers get half the rate whenever they happen to
+            # be on a follower, which would decide the comparison either way.
+            exactly_once=rng.random() < 0.5 or kind is distance,
             **{"writers": rng.randint(2, 4)} | kind,
             spreads_writers=rng.random() < 0.5,
         )

@@ -175,7 +175,9 @@ def verify_sequence(kvs: Sequence[KeyValue], terms: int) -> Counter[str]:
     """Check that all terms are correct and were written once, in order. Return the number of terms per worker."""
     require(len(kvs) == terms, f"found {len(kvs)} terms, expected {terms}")
     counts: Counter[str] = Counter()
-    expected, next_expected, revision = 0, 1, 0
+    expected = 0
+    next_expected = 1
+    revision = 0
     for index, kv in enumerate(kvs):
         term = Term.parse(kv.value)
         require(kv.key.decode() == term_key(index), f"term {index} is missing; found {kv.key!r} instead")

@@ -27,7 +27,8 @@ class Service:
     """One copy. `peers` has the address of every copy by its name, and `leader` is one of those names."""
 
     def __init__(self, client: AsyncClient[Any], name: str, address: str) -> None:
-        self.name, self.address = name, address
+        self.name = name
+        self.address = address
         self.peers: dict[str, str] = {}
         self.leader: str | None = None
         self.is_leading = False

@@ -35,13 +35,17 @@ class Shop:
         try:
             match environ["REQUEST_METHOD"], environ["PATH_INFO"].split("/")[1:]:
                 case "POST", ["orders", order] if order:
-                    status, body = "200 OK", {"new": self.accept(order)}
+                    status = "200 OK"
+                    body = {"new": self.accept(order)}
                 case "GET", [""]:
-                    status, body = "200 OK", {"orders": self.count()}
+                    status = "200 OK"
+                    body = {"orders": self.count()}
                 case _:
-                    status, body = "404 Not Found", {"error": "use POST /orders/NAME or GET /"}
+                    status = "404 Not Found"
+                    body = {"error": "use POST /orders/NAME or GET /"}
         except KvError as error:  # including UnknownOutcome
-            status, body = "503 Service Unavailable", {"error": f"{error}; send the request again"}
+            status = "503 Service Unavailable"
+            body = {"error": f"{error}; send the request again"}
         start_response(status, [("Content-Type", "application/json")])
         return [json.dumps(body).encode() + b"\n"]
 

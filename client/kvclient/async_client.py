@@ -492,7 +492,8 @@ class AsyncClient(Generic[V]):
             NotFound: If the lease does not exist.
             UnknownOutcome: If the write may or may not have been applied.
         """
-        key, raw = self._key(key), encode_value(self._values, value)
+        key = self._key(key)
+        raw = encode_value(self._values, value)
         if ttl is not None:
             call = calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
             return PutResult((await self._run(call, timeout)).revision)
@@ -567,7 +568,8 @@ class AsyncClient(Generic[V]):
         Raises:
             UnknownOutcome: If the write may or may not have been applied.
         """
-        key, raw = self._key(key), encode_value(self._values, new)
+        key = self._key(key)
+        raw = encode_value(self._values, new)
         old = None if expected is None else encode_value(self._values, expected)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         swap = partial(calls.compare_and_swap, key, new=raw, ttl=ttl)
@@ -666,7 +668,8 @@ class AsyncClient(Generic[V]):
             OutOfRange: If the sum would not fit in 64 bits.
             UnknownOutcome: If the increment may or may not have been applied.
         """
-        call, endpoint = _counter.increment_call(self._key(key), by, to_ttl_s(ttl)), self.endpoints[0]
+        call = _counter.increment_call(self._key(key), by, to_ttl_s(ttl))
+        endpoint = self.endpoints[0]
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         try:
             with suppress(StreamUnsupported):
@@ -674,7 +677,8 @@ class AsyncClient(Generic[V]):
                 if would_overflow:
                     raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
-            raw, add = self.namespace(b"", values=BYTES), partial(_counter.add, by=by, endpoint=endpoint)
+            raw = self.namespace(b"", values=BYTES)
+            add = partial(_counter.add, by=by, endpoint=endpoint)
             left_s = remaining_s(deadline, monotonic())
             return int(await raw._update(key, add, ttl, left_s, can_await=False, keeps_lease=True) or 0)
         except (FailedPrecondition, OutOfRange) as error:

@@ -69,7 +69,8 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     options = _parse(dict(os.environ), _VARIABLES, overrides)
     name, colon, password = (options.get("user") or "").partition(":")
     if colon:
-        options["user"], options["password"] = name, password
+        options["user"] = name
+        options["password"] = password
     options.update(overrides)
     if not options.get("user") and "password" not in overrides:
         options.pop("password", None)

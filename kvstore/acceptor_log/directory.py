@@ -115,7 +115,8 @@ class DataDirectory:
         except OSError as error:
             os.close(fd)
             raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
-        self._lock_fd, self._lock_identity = fd, os.fstat(fd)
+        self._lock_fd = fd
+        self._lock_identity = os.fstat(fd)
         self._make_files_private()
         with translate_os_errors(self.path):
             for database in (self.acceptor_db, self.state):

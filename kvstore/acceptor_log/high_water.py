@@ -140,7 +140,8 @@ class HighWaterFile:
         with self._lock:
             if not self._dirty:
                 return
-            target, last = self._active_block, self._last
+            target = self._active_block
+            last = self._last
             self._active_block = _spare_block(target, self._durable_block)
             self._dirty = False
         self._fdatasync(self._fd)
@@ -249,7 +250,8 @@ def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
 
 
 def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
-    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    content = data[:-_CHECKSUM_BYTES]
+    checksum = data[-_CHECKSUM_BYTES:]
     if len(data) != _MARK_BYTES or not content.startswith(_ENCODED_PREFIX):
         return None
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:

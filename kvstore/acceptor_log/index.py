@@ -82,7 +82,8 @@ class LogIndex:
 
     def add(self, row: LogRow) -> None:
         """Add the next record, which was just written or verified."""
-        self.sequence, self.chain_hash = row.sequence, row.chain_hash
+        self.sequence = row.sequence
+        self.chain_hash = row.chain_hash
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
         # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, node).

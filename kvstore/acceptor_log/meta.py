@@ -16,8 +16,11 @@ from kvstore.acceptor_log.records import TruncatedPrefix, configuration_from_jso
 from kvstore.acceptor_log.types import ClusterInfo, Identity, ReplacedLog
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 
-_IDENTITY, _TRUNCATED_PREFIX, _CLUSTER_INFO = "identity", "truncated_prefix", "cluster_info"
-_PEERS, _REPLACED_LOG = "peer_log_sequences", "replaced_log"
+_IDENTITY = "identity"
+_TRUNCATED_PREFIX = "truncated_prefix"
+_CLUSTER_INFO = "cluster_info"
+_PEERS = "peer_log_sequences"
+_REPLACED_LOG = "replaced_log"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +68,8 @@ def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
     if _TRUNCATED_PREFIX not in rows:
         raise CorruptMeta(_TRUNCATED_PREFIX, reason="the row is missing")
     cluster_info = _decode_cluster_info(rows[_CLUSTER_INFO]) if _CLUSTER_INFO in rows else None
-    identity, truncated_prefix = rows[_IDENTITY], rows[_TRUNCATED_PREFIX]
+    identity = rows[_IDENTITY]
+    truncated_prefix = rows[_TRUNCATED_PREFIX]
     return LogMetadata(
         identity=Identity(
             node_id=NodeId(identity["node_id"]),

@@ -210,7 +210,8 @@ def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
     try:
         with translate_errors(data.acceptor_db):
             if not (data.path / _RESET_FILE).exists():
-                mark, old_meta = _try_read_mark(data.high_water), try_read_meta(data.acceptor_db)
+                mark = _try_read_mark(data.high_water)
+                old_meta = try_read_meta(data.acceptor_db)
                 meta = build_reset_meta(mark, old_meta, node_id=node_id, storage_id=_new_storage_id())
                 if meta is None:
                     return False

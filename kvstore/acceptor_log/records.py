@@ -23,14 +23,18 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, R
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 
 # Kinds of row. LEARN stores a decided value without voting for it.
-PROMISE, ACCEPT, LEARN = 1, 2, 3
+PROMISE = 1
+ACCEPT = 2
+LEARN = 3
 CHAIN_HASH_BYTES = 16
 
 _CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, acceptor id, value length or -1
 _CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, acceptor id, checksum
 
 _VERSION = 1
-_NOOP, _PAYLOAD, _CONFIGURATION = 0, 1, 2
+_NOOP = 0
+_PAYLOAD = 1
+_CONFIGURATION = 2
 _NOOP_BYTES = bytes((_VERSION, _NOOP))
 _PAYLOAD_HEADER = bytes((_VERSION, _PAYLOAD))
 _CONFIGURATION_HEADER = bytes((_VERSION, _CONFIGURATION))
@@ -54,7 +58,8 @@ def encode_value(value: Value) -> bytes:
 
 def decode_value(encoded: bytes) -> Value:
     """Decode a value whose checksum has been verified. Raise `UnknownFormat` for an unsupported version."""
-    version, kind = encoded[0], encoded[1]
+    version = encoded[0]
+    kind = encoded[1]
     if version != _VERSION:
         raise UnknownFormat("a value in the acceptor log", found=version, supported=_VERSION)
     if kind == _PAYLOAD:

@@ -337,7 +337,8 @@ class SqliteAcceptorLog(AcceptorLog):
         for closed in self._checkpoint_locks.keys() - {self._connection, *self._replaced_connections}:
             self._checkpoint_locks.pop(closed).close()
         self._blocked_wal_bytes += self._wal_bytes
-        self._wal_bytes, self._has_released_pages = 0, False
+        self._wal_bytes = 0
+        self._has_released_pages = False
         try:
             busy, frames, copied_frames = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
             restart_wal(self._connection)

@@ -122,7 +122,8 @@ def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
 def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResponse:
     """Read a segment or a start of a cluster (0 for any), or raise `UnusableBackup` or `StorageUnavailable`."""
     content = location.read(file.name) or b""
-    content, digest = content[:-_DIGEST_BYTES], content[-_DIGEST_BYTES:]
+    digest = content[-_DIGEST_BYTES:]
+    content = content[:-_DIGEST_BYTES]
     if file.digest(content) != digest:
         raise UnusableBackup(f"{location.describe(file.name)} is missing, truncated or altered")
     segment = LogReadResponse.FromString(content)
@@ -172,14 +173,16 @@ class Planner:
                 self.spans.append(self._follow(base, files, manifest.end))
             self.spans[-1].bases.append(base)
         for span in self.spans:
-            last, span.since_ms = span.files[-1], min(base.time_ms for base in span.bases)
+            last = span.files[-1]
+            span.since_ms = min(base.time_ms for base in span.bases)
             span.until_ms = max(span.since_ms, last.time_ms)
             # An idle cluster adds no segments, so the manifest can extend a span. It may lag, so it never shortens one.
             if span.files[0].end <= manifest.end <= last.end:
                 span.until_ms = max(span.until_ms, manifest.time_ms)
 
     def _follow(self, base: File, files: Sequence[File], written_end: int) -> Span:
-        span, end = Span([base]), base.end
+        span = Span([base])
+        end = base.end
         for file in files:
             if file.end <= end or file.kind == "base":
                 continue
@@ -387,7 +390,8 @@ class Archive:
         progress: Callable[[int, int], None],
         options: dict[str, Any],
     ) -> RestoreSummary:
-        base, location = files[0], self._location
+        base = files[0]
+        location = self._location
         revision, time_ms = (None, _unix_ms(to)) if isinstance(to, datetime) else (to, inf)
         # These slots were decided by that time, even if wrong clocks, which have since been corrected, stamped them.
         earlier_end = max((file.end for file in files if file.time_ms <= time_ms), default=0)
@@ -463,7 +467,8 @@ def is_replayable(segment: LogReadResponse) -> bool:
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:
     """Apply the next slot, but nothing after `revision`. Return the epoch of the newest configuration."""
-    value, batch = decode_value(encoded), None
+    value = decode_value(encoded)
+    batch = None
     if isinstance(value, ClusterConfiguration) and value.epoch > epoch:  # an older one is a no-op
         store.apply(store.applied_end, None, configuration=encoded, members=member_set(value))
         return value.epoch
@@ -479,7 +484,9 @@ class _BatchUpTo:
     """A batch that ends once `store` reaches `revision`. Only applying reveals which entries make a revision."""
 
     def __init__(self, batch: CommandBatch, store: Store, revision: int) -> None:
-        self._batch, self._store, self._revision = batch, store, revision
+        self._batch = batch
+        self._store = store
+        self._revision = revision
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batch, name)

@@ -57,8 +57,10 @@ logger = logging.getLogger(__name__)
 
 _SEGMENT_BYTES: Final = 8 << 20
 _PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's position
-_RECONCILE_MIN_S, _RECONCILE_MAX_S = 5.0, 60.0
-_RETRY_MIN_S, _RETRY_MAX_S = 5.0, 900.0
+_RECONCILE_MIN_S = 5.0
+_RECONCILE_MAX_S = 60.0
+_RETRY_MIN_S = 5.0
+_RETRY_MAX_S = 900.0
 _CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
 _RELEASE_WAIT_S: Final = 2.0  # how long an archiver that must stop waits for the storage
 _RECENT_SLOTS: Final = (1_000, 30_000)  # a start first lists only the files of so many slots
@@ -196,7 +198,8 @@ class Archiver(Collector):
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield the metrics."""
-        report, span = self.report, self.report.span or Span([])
+        report = self.report
+        span = self.report.span or Span([])
         for name, description, value in (
             ("restorable_timestamp_seconds", "The latest time that can be restored.", span.until_ms / 1000),
             ("oldest_timestamp_seconds", "Every time since this one can be restored.", span.since_ms / 1000),
@@ -290,7 +293,9 @@ class Archiver(Collector):
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
         """Return a page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
-        tip, manifest = self._tip, self._manifest  # before the call, which is linearizable
+        # Read these before the call, which is linearizable, so that its answer includes them.
+        tip = self._tip
+        manifest = self._manifest
         page = self._client.maintenance.read_log(first_slot)
         self._check_cluster(manifest.cluster_id, page.header.cluster_id)
         has_diverged = tip is not None and (
@@ -481,7 +486,8 @@ class Archiver(Collector):
                 )
             else:
                 segment = read_segment(self._location, file, present.header.cluster_id)
-                runs, can_replay = runs_of(segment), is_replayable(segment)
+                runs = runs_of(segment)
+                can_replay = is_replayable(segment)
         except UnusableBackup as error:
             return _Verdict(version, str(error))
         except (StorageRefused, OSError) as error:  # a storage that does not answer fails the whole reconciliation
@@ -500,7 +506,8 @@ class Archiver(Collector):
         age_ms = longest_ms = 0.0
         for later, base in pairwise([*bases[-1:], *reversed(bases)]):
             step_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
-            age_ms, longest_ms = age_ms + step_ms, max(longest_ms, step_ms)
+            age_ms = age_ms + step_ms
+            longest_ms = max(longest_ms, step_ms)
             if min(age_ms - longest_ms, now_ms - base.time_ms) >= self._keep_ms:
                 return base
         return None
@@ -590,5 +597,6 @@ def _files_before(base: File, files: Collection[File]) -> list[File]:
 
 def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:
     """Return whether the slots below `end` with these runs are the cluster's, as far as both sides can tell."""
-    ours, theirs = last_run_below(runs, end), last_run_below(runs_of(present), end)
+    ours = last_run_below(runs, end)
+    theirs = last_run_below(runs_of(present), end)
     return end <= present.applied_end and (ours is None or theirs is None or ours == theirs)

@@ -80,7 +80,8 @@ def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _byte
         raise AdminError(f"{backup} is not a regular file; for a pipe, use standard input and pass -")
     with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
         summary = restore(backup, Path(scratch) / "trial", bump_revision=0, progress=progress)
-    size_bytes, state_hash = backup.stat().st_size, summary.state_hash.hex()[:16]
+    size_bytes = backup.stat().st_size
+    state_hash = summary.state_hash.hex()[:16]
     return BackupStatus(
         name="backup",
         ok=True,
@@ -173,7 +174,8 @@ def check_state(
             integrity = CheckResult(name="SQLite integrity", ok=page_error is None, detail=page_error or "ok")
             if not integrity.ok:
                 return [integrity]
-            verification, steps = Verification(), count_steps(connection, rows_max=_ROWS_PER_STEP)
+            verification = Verification()
+            steps = count_steps(connection, rows_max=_ROWS_PER_STEP)
             for step in itertools.count(1):
                 is_done = verification.step(connection, rows_max=_ROWS_PER_STEP)
                 progress(step, max(step, steps))  # a running node may have added rows since they were counted

@@ -65,7 +65,8 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     if status.error is not None:
         report.error = status.error.message or status.error.code.phrase
         return report
-    opener, sent_at = build_opener(ProxyHandler({}), HTTPSHandler(context=tls)), time.time()
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=tls))
+    sent_at = time.time()
     try:
         with opener.open(f"{'https' if tls else 'http'}://{status.endpoint}/metrics", timeout=timeout_s) as response:
             families = list(text_string_to_metric_families(response.read().decode()))
@@ -204,7 +205,8 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
     if free_bytes < 2 * node.value("kvstore_disk_free_min_bytes") + node.value("etcd_mvcc_db_total_size_in_bytes"):
         yield Finding(f"only {free_bytes / 2**20:.0f} MiB of disk space are free", "free space, or enlarge the volume")
     for sample in node.samples:
-        labels, left_s = sample.labels, sample.value - time.time()
+        labels = sample.labels
+        left_s = sample.value - time.time()
         if sample.name == "kvstore_alarm_active" and sample.value:
             remedy = "remove the cause that the node's log names, then disarm it"
             yield Finding(f"the {labels['alarm']} alarm is active", remedy, is_about_space=labels["alarm"] == "NOSPACE")

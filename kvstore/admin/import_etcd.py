@@ -111,7 +111,8 @@ def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_:
 
 def _copy_auth(source: Client, state_db: Path) -> bool:
     """Copy the users and roles into a new state database, and return whether authentication is enabled."""
-    roles, users = source.auth.roles(), {user: source.auth.user_roles(user) for user in source.auth.users()}
+    roles = source.auth.roles()
+    users = {user: source.auth.user_roles(user) for user in source.auth.users()}
     try:
         is_enabled = source.auth.status().enabled
     except Unsupported:  # etcd 3.4 does not tell, so stay closed if it could be enabled
@@ -157,7 +158,9 @@ def _copy_keys(source: Client, copy: sqlite3.Connection, progress: Progress) -> 
 def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[KeyRange, RangeResult]]:
     """Read all keys in pages, each at the newest revision. Yield the range that was requested, and the page."""
     pager = Pager(KeyRange(_FIRST_KEY, NO_END))
-    limit, done, total = 1, 0, 0
+    limit = 1
+    done = 0
+    total = 0
     while (keys := pager.next_range) is not None:
         end = None if keys.range_end == NO_END else keys.range_end
         page = source.range(keys.key, end, limit=limit)

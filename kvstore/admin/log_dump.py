@@ -103,10 +103,12 @@ def _read_rows(log: Path) -> Iterator[LogRow | str]:
 
 def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> LogRow | None:
     """Scan backwards from the end for the earliest readable row after sequence `last`."""
-    first, sequence = None, _SEQUENCE_MAX
+    first = None
+    sequence = _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):
         while (row := _fetch_row(connection, _PREVIOUS, sequence)) and last < row.sequence < sequence:
-            first, sequence = row, row.sequence
+            first = row
+            sequence = row.sequence
     return first
 
 

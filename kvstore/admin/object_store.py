@@ -33,7 +33,8 @@ Progress: TypeAlias = Callable[[str, int, int | None], None]
 """Receives an activity in words, the amount that is done, and the total if it is known."""
 
 PATIENCE_S = 120.0  # how long a request is repeated
-_RETRY_MIN_S, _RETRY_MAX_S = 0.1, 2.0
+_RETRY_MIN_S = 0.1
+_RETRY_MAX_S = 2.0
 _WARNING_INTERVAL_S: Final = 10.0
 # Waiting does not help with these. botocore's are given by name, since it is optional.
 _REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, NotImplementedError, ImportError)
@@ -160,7 +161,8 @@ class Location:
         return [name for name in self.versions() if name.endswith(".part")] if self._is_on_disk else []
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
-        give_up_at, wait_s = inf, _RETRY_MIN_S
+        give_up_at = inf
+        wait_s = _RETRY_MIN_S
         while True:
             try:
                 return attempt()

@@ -151,7 +151,8 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
                 raise AdminError(f"{data_dir} has no readable node id; add --to-backup FILE, and restore that file")
             shutil.rmtree(scratch, ignore_errors=True)
             scratch.mkdir(mode=0o700)
-            backup, staged = scratch / "backup.db", scratch / "data"
+            backup = scratch / "backup.db"
+            staged = scratch / "data"
             salvaged = salvage(data_dir, backup)
             summary = restore(backup, staged)
             _create_log(staged, node_id, salvaged.configurations)

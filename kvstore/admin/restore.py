@@ -206,9 +206,11 @@ def _bump_revision(store: Store, bump_revision: int | None) -> str:
 
 def write_backup(state_db: Path, backup: Path) -> None:
     """Verify a closed, temporary database and save it as the file `backup` on the same file system, atomically."""
-    partial_backup, trailer = state_db.with_suffix(".backup"), BackupTrailer()
+    partial_backup = state_db.with_suffix(".backup")
+    trailer = BackupTrailer()
     with closing(open_state(state_db)) as connection, partial_backup.open("xb") as file:
-        reader, frame = SnapshotReader(Store(connection), partial(open_state_read_only, state_db)), None
+        reader = SnapshotReader(Store(connection), partial(open_state_read_only, state_db))
+        frame = None
         while frame is None or frame.kind is not FrameKind.END:
             frame = reader.read()
             for chunk in (frame.header(), frame.payload):

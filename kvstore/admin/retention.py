@@ -26,7 +26,8 @@ def prune_backups(saved: Path, *, keep: int, warn: Callable[[str], None]) -> lis
     back never displaces what could repair it. They are ordered by their place in the log, since a clock can be wrong.
     """
     sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
-    newest, ancestors = verify_backup(saved), []
+    newest = verify_backup(saved)
+    ancestors = []
     for path in sorted(set(saved.parent.glob(_PATTERN)) - {saved}):
         try:
             if newest.continues(older := verify_backup(path)):

@@ -92,10 +92,13 @@ class Deadlines:
 
 class _Deadline:
     def __init__(self, running: "dict[_Deadline, float]", task: asyncio.Task[object], context: Context) -> None:
-        self._running, self.task, self.context = running, task, context
+        self._running = running
+        self.task = task
+        self.context = context
 
     def __enter__(self) -> None:
-        self._cancelling, self._started_at = self.task.cancelling(), time.perf_counter()
+        self._cancelling = self.task.cancelling()
+        self._started_at = time.perf_counter()
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         self.context.consensus_s += time.perf_counter() - self._started_at

@@ -41,7 +41,8 @@ class CallerMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        scheduler, previous = self._scheduler, self._previous
+        scheduler = self._scheduler
+        previous = self._previous
         current = self._previous = {(usage.name, usage.kind): usage for usage in scheduler.callers()}
 
         def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:

@@ -105,7 +105,9 @@ class ClientRequests:
             NotProposed: If the call is cancelled earlier. This tells a client that timed out that a retry is safe.
             NoLeader: In place of `NotProposed`, if the node knows no leader.
         """
-        pipeline, futures, create_future = self.replica.writes, self._writes, asyncio.get_running_loop().create_future
+        pipeline = self.replica.writes
+        futures = self._writes
+        create_future = asyncio.get_running_loop().create_future
         writes: list[Write] = []
         try:
             for write in map(pipeline.add, entries):
@@ -194,7 +196,8 @@ class ClientRequests:
 
     def _follow_health(self) -> None:
         """Send the waiting clients elsewhere if the node cannot apply. Writes wait on, because they may be decided."""
-        health, could_apply = self.replica.health.status, not self.cannot_apply
+        health = self.replica.health.status
+        could_apply = not self.cannot_apply
         self.cannot_apply = "" if health.serves is Serves.EVERYTHING else health.reason
         if self.cannot_apply and could_apply:
             self._reads.fail_all(partial(CannotApply, self.cannot_apply))

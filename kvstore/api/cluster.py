@@ -177,7 +177,8 @@ class ClusterService(Service):
 
     def _members(self, configuration: ClusterConfiguration, *, with_roles: bool = False) -> list[Member]:
         published = {member.node_id: member for member in self._backend.store.members.all()}
-        members, status = [], self._backend.status()
+        members = []
+        status = self._backend.status()
         for acceptor_id in sorted(configuration.members, key=node_id_of):
             role = _role(configuration, acceptor_id, status)
             member = Member(

@@ -158,7 +158,8 @@ class WaitQueues(Service):
         grant = None if lease else LeaseGrantRequest(ID=random_lease_id(), TTL=_IMPLICIT_LEASE_TTL_S)
         await self.authorize(_queue_range(name), context)
         await self.authorize(_queue_put(name, lease if grant is None else grant.ID), context)
-        account, held_bytes = context.account, _NAME_COPIES * len(name) + _VALUE_COPIES * len(value)
+        account = context.account
+        held_bytes = _NAME_COPIES * len(name) + _VALUE_COPIES * len(value)
         while self._cleanup_bytes[account.caller] >= CLEANUP_BYTES_MAX:  # noqa: ASYNC110 - rare, and no event
             await asyncio.sleep(_DEQUEUE_RETRY_S)
         if held_bytes > SMALL_COMMAND_BYTES:
@@ -215,7 +216,8 @@ class WaitQueues(Service):
     async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         """Put the waiter's key, and arrange for its deletion if the call ends before the put has been answered."""
         # The put waits for the write window in this task, so that only those in the window can outlive their calls.
-        put, account = _queue_put(name, lease, value), context.account
+        put = _queue_put(name, lease, value)
+        account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
         ticket = await self._kv.enter_window(account, [Request(request, context.audit_denial)])
         enqueue = account.spawn(self._enqueue(name, request, context.principal))
@@ -243,8 +245,10 @@ class WaitQueues(Service):
         """Find the next older key, checking in the same linearizable read that `entry` still exists."""
         query = _queue_range(entry.name)
         query.max_create_revision = entry.rev - 1
-        query.sort_order, query.sort_target = RangeRequest.DESCEND, RangeRequest.CREATE
-        query.limit, query.keys_only = 1, True
+        query.sort_order = RangeRequest.DESCEND
+        query.sort_target = RangeRequest.CREATE
+        query.limit = 1
+        query.keys_only = True
         result = await self._kv.txn(TxnRequest(success=[_range(RangeRequest(key=entry.key)), _range(query)]), context)
         own, older = (response.response_range.kvs for response in result.responses)
         if not own or own[0].create_revision != entry.rev:
@@ -281,7 +285,8 @@ class WaitQueues(Service):
     def _clean_up(self, cleanup: Coroutine[None, None, None], account: Account, size: int = 0) -> asyncio.Task[None]:
         """Run `cleanup`, which holds `size` bytes of names, in a task that can outlive the client's call."""
         self._cleanups.add(task := asyncio.create_task(cleanup))
-        memory, counted = Reservation(account, _CLEANUP_BYTES + size), Counter({account.caller: _CLEANUP_BYTES + size})
+        memory = Reservation(account, _CLEANUP_BYTES + size)
+        counted = Counter({account.caller: _CLEANUP_BYTES + size})
         self._cleanup_bytes.update(counted)
 
         def forget(_task: object) -> None:
@@ -319,7 +324,8 @@ class WaitQueues(Service):
         # Many calls can fail at once, and the log copies each deletion several times. Only a node that cannot apply
         # passes them on without the write window, which they would never leave.
         account = UNMETERED if self._backend.cannot_apply else account
-        window, units = account.scheduler.writes, write_units(1, 4 * len(entry.leader_key.key))
+        window = account.scheduler.writes
+        units = write_units(1, 4 * len(entry.leader_key.key))
         ticket = window.try_enter(account, units) or await window.wait(account, units)
         try:
             with suppress(ApiError):  # if the node cannot write at all, the key stays until its lease expires
@@ -334,11 +340,13 @@ class WaitQueues(Service):
 
 
 def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
-    key, queue = entry.leader_key.key, _queue_range(entry.leader_key.name)
+    key = entry.leader_key.key
+    queue = _queue_range(entry.leader_key.name)
     delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
     if unless_oldest:
         is_oldest = Compare(target=Compare.CREATE, result=Compare.GREATER, create_revision=entry.leader_key.rev - 1)
-        is_oldest.key, is_oldest.range_end = queue.key, queue.range_end
+        is_oldest.key = queue.key
+        is_oldest.range_end = queue.range_end
         delete = RequestOp(request_txn=TxnRequest(compare=[is_oldest], failure=[delete]))
     unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
     return Entry(txn=TxnRequest(compare=[unchanged], success=[delete]), principal=INTERNAL_PRINCIPAL)
@@ -415,7 +423,8 @@ class ElectionService:
         """Keep only the leader's key, empty if there is none. The candidates may be large, and observers many."""
         queue = _queue_range(name)
         first = await self._find_leader(queue, context)
-        leader_key, start_revision = first.kv.key, first.header.revision + 1
+        leader_key = first.kv.key
+        start_revision = first.header.revision + 1
         create = WatchCreateRequest(key=queue.key, range_end=queue.range_end, start_revision=start_revision)
         with closing(Reservation(context.account, len(leader_key))) as reservation:
             if leader_key:

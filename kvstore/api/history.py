@@ -45,7 +45,8 @@ class HistoryService(Service):
     async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
         """Return the revision that was current at a time, and the span for which that is known."""
         await self.wait_for_read_index(context)
-        store, now_ms = self._backend.store, self._backend.time_ms()
+        store = self._backend.store
+        now_ms = self._backend.time_ms()
         time_ms = min(request.time_ms + now_ms * request.is_relative, 2**63 - 1)
         now_ms = max(now_ms, store.stamps.time_ms)  # the leader's clock may be a little ahead
         return RevisionAtResponse(

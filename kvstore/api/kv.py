@@ -48,7 +48,8 @@ class KvService(Pipeline):
         gets: list[Request] = []
         others: list[Request] = []
         for request in requests:
-            message, key = request.message, request.message.key
+            message = request.message
+            key = request.message.key
             has_only_key = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)  # which is faster than listing fields
             is_get = key and (has_only_key or len(message.ListFields()) == 1 + bool(message.limit))
             (gets if is_get else others).append(request)
@@ -78,7 +79,8 @@ class KvService(Pipeline):
         read_page = partial(self._call, self.read, request, context, page_bytes=_STREAM_PAGE_BYTES)
         page = await read_page()
         # Unlike in a Range response, a page's `count` covers only the keys in that page.
-        revision, count = page.header.revision, page.count
+        revision = page.header.revision
+        count = page.count
         request.revision = request.revision if request.revision > 0 else revision
         request.serializable = True  # later pages need no read index, because this node already has that revision
         while page.more:
@@ -94,7 +96,8 @@ class KvService(Pipeline):
             del response
             page = await read_page()
             count += page.count
-        page.header.revision, page.count = revision, count
+        page.header.revision = revision
+        page.count = count
         response = RangeStreamResponse(range_response=self._fill_header(page))
         del page
         yield response
@@ -130,8 +133,11 @@ class KvService(Pipeline):
 
 class _MergedPuts(Request):
     def __init__(self, puts: Sequence[Request], entry: Entry) -> None:
-        self.entry, self.message, self._puts = entry, entry.put_batch, puts
-        self.count, self.size_bytes = len(puts), sum([put.size_bytes for put in puts])
+        self.entry = entry
+        self.message = entry.put_batch
+        self._puts = puts
+        self.count = len(puts)
+        self.size_bytes = sum([put.size_bytes for put in puts])
 
     def split(self) -> Sequence[Request]:
         return self._puts
@@ -149,7 +155,8 @@ class _MergedGets(Gets):
     as_records = True
 
     def __init__(self, gets: list[Request], backend: Backend) -> None:
-        self.keys, self._gets = [get.message.key for get in gets], gets
+        self.keys = [get.message.key for get in gets]
+        self._gets = gets
         self._backend = backend
 
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:

@@ -151,7 +151,8 @@ class _RenewalStream:
         self._unstarted: dict[int, int] = {}  # those of them that the next task takes
         self._ttls_s: dict[int, int] = {}  # for those of them that have been renewed
         self._overtake_at = math.inf  # when `_ttls_s` stop waiting for earlier renewals
-        self._changed, self._has_space = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._has_space = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: asyncio.Task[None] | None = None
         self._spawn(self._read(requests))

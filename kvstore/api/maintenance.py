@@ -176,8 +176,10 @@ class MaintenanceService(Pipeline):
         """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
         await self._catch_up(context)
         await context.account.wait_until(context.account.can_build_large_response)
-        store, trailer = self._backend.store, BackupTrailer()
-        revision, remaining = store.revision, store.used_pages_bytes()
+        store = self._backend.store
+        trailer = BackupTrailer()
+        revision = store.revision
+        remaining = store.used_pages_bytes()
         with closing(Reservation(context.account, _BACKUP_BYTES)):
             async with aclosing(self._backend.snapshot()) as chunks:
                 async for chunk in chunks:

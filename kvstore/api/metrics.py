@@ -78,7 +78,9 @@ class Measurement:
     def take_one(self, context: Context) -> "Measurement":
         """Move one pending request to a measurement of its own."""
         own = Measurement(self._stats, context, 0, self._timers, self._slow_s)
-        self.pending, own.pending, own._started_at = self.pending - 1, 1, self._started_at
+        self.pending = self.pending - 1
+        own.pending = 1
+        own._started_at = self._started_at
         return own
 
     def end(self, count: int = 1, code: int = Code.OK) -> None:
@@ -112,7 +114,8 @@ class Measurement:
         The storage times are therefore the node's totals during the request: syncing the Paxos log, applying commands,
         and committing the key-value state to SQLite.
         """
-        context, timers = self._context, self._timers
+        context = self._context
+        timers = self._timers
         log_sync_s, apply_s, state_commit_s = self._storage_times_at_start
         consensus_s = min(context.consensus_s, duration_s)  # time spent waiting for replication or for the leader
         fields = {

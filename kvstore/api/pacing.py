@@ -132,7 +132,8 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull
                     allowance.used_units -= shared_units
-                    shared_units, exceeded = 0, allowance
+                    shared_units = 0
+                    exceeded = allowance
                     allowance.is_exceeded_by_one_read = True
             yield cost
     except StopIteration as done:

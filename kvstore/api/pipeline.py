@@ -136,7 +136,8 @@ class Pipeline(Service):
                 self._version = self._backend.cluster_version()
                 check_cluster_version(txn, self._version)
             request.footprint = Footprint(txn)
-            request.read_keys, request.is_serializable = request.footprint.read_keys, request.footprint.is_serializable
+            request.read_keys = request.footprint.read_keys
+            request.is_serializable = request.footprint.is_serializable
         elif type(message) is rpc.RangeRequest:
             check_range(message)
             request.is_serializable = message.serializable
@@ -171,7 +172,8 @@ class Pipeline(Service):
                 request.answer(denial())
                 continue
             if denial and request.entry:
-                request.entry, request.read_keys = result_query(request.entry), ()
+                request.entry = result_query(request.entry)
+                request.read_keys = ()
             permitted.append(request)
         return permitted
 
@@ -201,7 +203,8 @@ class Pipeline(Service):
 
     async def _measure(self, requests: deque[Request], context: Context) -> list[Request]:
         """Take writes until their reads add up to `PART_UNITS`, and return those that are not too expensive."""
-        writes, total_units = [], 0
+        writes = []
+        total_units = 0
         while requests and total_units < PART_UNITS:
             request = requests.popleft()
             units = write_units(0, self._value_bytes(request.read_keys)) if request.read_keys else 0
@@ -225,7 +228,8 @@ class Pipeline(Service):
         """
         if context.account.is_slice_over():
             await asyncio.sleep(0)
-        start, store = partial(self._dry_run_in_steps, request, context), self._backend.store
+        start = partial(self._dry_run_in_steps, request, context)
+        store = self._backend.store
         if (units := result_if_cheap(start())) is not None:
             return units
         try:
@@ -278,7 +282,8 @@ class Pipeline(Service):
             size_bytes += write.size_bytes
             read_units += write.read_units
         request_units = write_units(count, size_bytes)
-        window, units = account.scheduler.writes, request_units + read_units
+        window = account.scheduler.writes
+        units = request_units + read_units
         ticket = window.try_enter(account, units)
         if ticket is not None and not read_units and not account.scheduler.is_under_pressure:
             return ticket
@@ -305,7 +310,8 @@ class Pipeline(Service):
     # Execute writes
 
     def _entry(self, write: Request, context: Context) -> Entry:
-        message, entry = write.message, write.entry
+        message = write.message
+        entry = write.entry
         if entry is None:
             entry = Entry()
             getattr(entry, _ENTRY_FIELDS[message.DESCRIPTOR]).CopyFrom(message)  # the constructor copies three times
@@ -359,7 +365,9 @@ class Pipeline(Service):
 
     async def _execute_read(self, request: Request, context: Context) -> None:
         """Answer a range or a read-only transaction."""
-        start, account, response = partial(self._execute_read_in_steps, request, context), context.account, None
+        start = partial(self._execute_read_in_steps, request, context)
+        account = context.account
+        response = None
         may_take_long = request.footprint or request.message.range_end
         if (may_take_long or account.scheduler.is_under_pressure) and request.leave_group():
             return
@@ -396,7 +404,8 @@ class Pipeline(Service):
 
     async def _execute_gets(self, gets: Gets, context: Context) -> None:
         """Answer gets, a few small values or one large value at a time."""
-        store, account = self._backend.store, context.account
+        store = self._backend.store
+        account = context.account
         while keys := gets.keys[:_GETS_PER_STEP]:
             if context.wait_for_buffer:
                 await context.wait_for_buffer()

@@ -126,7 +126,8 @@ def _method(
     name: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
 ) -> Method:
     """Describe a method. It is a streaming one if `handler` is an async generator."""
-    path, messages = PATHS[name], message_classes(name)
+    path = PATHS[name]
+    messages = message_classes(name)
     if isasyncgenfunction(handler):
         return Method(path, *messages, policy=policy, stream_handler=handler, **traits)
     return Method(path, *messages, policy=policy, handler=handler, group_handler=group_handler)

@@ -37,7 +37,9 @@ class Request:
     read_units = 0
 
     def __init__(self, message: Any, audit: Callable[[str], None], page_bytes: int = 0) -> None:
-        self.message, self.size_bytes, self.page_bytes = message, message.ByteSize(), page_bytes
+        self.message = message
+        self.size_bytes = message.ByteSize()
+        self.page_bytes = page_bytes
         self._audit = audit
         self._outcomes: list[Any] = []
 

@@ -16,4 +16,5 @@ def cut_increment(request: Increment, text: bytes, revisions: int) -> None:
             del request.deltas[index:]
             return
         if -(2**63) <= value + delta < 2**63:
-            value, revisions = value + delta, revisions - 1
+            value = value + delta
+            revisions = revisions - 1

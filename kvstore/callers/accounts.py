@@ -172,7 +172,8 @@ class Account(_Branch):
     def exempt(self) -> None:
         """Stop charging and delaying this connection."""
         self.close()
-        self.is_exempt, self.is_anonymous = True, False
+        self.is_exempt = True
+        self.is_anonymous = False
         while self.waiting:
             asyncio.get_running_loop().call_soon(self.waiting.popleft())
 
@@ -181,7 +182,8 @@ class Account(_Branch):
         if not self.is_closed:
             self._leave()
             self.scheduler.awaited_since.pop(self, None)
-            self.is_closed, self.held_bytes = True, 0
+            self.is_closed = True
+            self.held_bytes = 0
             self.on_cut_off = lambda _reason: None  # a reference cycle would keep the connection alive
 
     def move_to(self, group: Group) -> None:
@@ -189,12 +191,14 @@ class Account(_Branch):
         if self.is_closed:
             return
         self._leave()
-        self.parent, self.tag = group, group.clock  # without credit, or reconnecting would earn some
+        self.parent = group
+        self.tag = group.clock  # without credit, or reconnecting would earn some
         group.children[self] = self
         path = [group]
         while path[-1].parent is not None:
             path.append(path[-1].parent)
-        self._path, self.caller = tuple(path), path[-2]
+        self._path = tuple(path)
+        self.caller = path[-2]
         self.is_anonymous = self.caller.kind == "anonymous"
         for ancestor in path:
             ancestor.connections += 1
@@ -302,7 +306,8 @@ class Account(_Branch):
         if (unsent_bytes or reserved_bytes) and not self.is_closed:
             self.scheduler.awaited_since.setdefault(self, time.monotonic())
         self.hold(reserved_bytes - self.reserved_bytes)
-        self.unsent_bytes, self.reserved_bytes = unsent_bytes, reserved_bytes
+        self.unsent_bytes = unsent_bytes
+        self.reserved_bytes = reserved_bytes
 
     def can_build_response(self) -> bool:
         """Return whether to build another response, rather than wait until the client has read earlier ones.
@@ -374,13 +379,15 @@ class Reservation:
     __slots__ = ("_account", "_size")
 
     def __init__(self, account: Account, size: int = 0) -> None:
-        self._account, self._size = account, size
+        self._account = account
+        self._size = size
         account.hold(size)
 
     def set(self, size: int) -> None:
         """Report the buffer's current size in bytes."""
         if size != self._size:
-            change, self._size = size - self._size, size
+            change = size - self._size
+            self._size = size
             self._account.hold(change)
 
     def add(self, size: int) -> None:
@@ -413,7 +420,8 @@ class _Gate(asyncio.Future[None]):
 
     def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
         assert context is not None, "only a task awaits this"
-        self._wake, self._context = wake, context
+        self._wake = wake
+        self._context = context
 
     def cancel(self, msg: object = None) -> bool:  # noqa: ARG002
         """Refuse, which makes the task deliver its cancellation with the queued step."""
@@ -622,13 +630,15 @@ class Scheduler:
         while (group := branch.parent) is not None and branch.queued_in is not group:
             if not group.queue:
                 group.waiting_since = self.clock()
-            branch.tag, branch.queued_in = max(branch.tag, group.clock - SLICE_S), group
+            branch.tag = max(branch.tag, group.clock - SLICE_S)
+            branch.queued_in = group
             heapq.heappush(group.queue, (branch.tag, next(self._order), branch))
             branch = group
 
     def _start_pause(self) -> None:
         """Leave the loop to consensus and peers. Connections under their share may use one slice's time."""
-        self.is_contended, self.left_s = True, SLICE_S
+        self.is_contended = True
+        self.left_s = SLICE_S
         asyncio.get_running_loop().call_soon(self._continue_pause, self.clock(), _PAUSE_PASSES)
 
     def _continue_pause(self, since: float, passes: int) -> None:
@@ -645,13 +655,15 @@ class Scheduler:
             if self.root.queue:
                 self._start_pause()
             else:
-                self.is_contended, self._slice_ended_at = False, self.clock()
+                self.is_contended = False
+                self._slice_ended_at = self.clock()
 
     # Memory
 
     def measure_memory(self) -> None:
         """Update what the accounts may hold."""
-        root, gauge = self.root, self.gauge
+        root = self.root
+        gauge = self.gauge
         self._measured_at = self.clock()
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes  # `Account.hold` then measures again
         gauge.measure(root.held_bytes)

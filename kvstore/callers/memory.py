@@ -49,7 +49,8 @@ class MemoryGauge:
         """Update `missed_bytes`, given what the accounts hold."""
         if self._process is None:
             return
-        now, resident = self._clock(), self._process.resident_bytes()
+        now = self._clock()
+        resident = self._process.resident_bytes()
         pressure_bytes = self._limit * PRESSURE
         if not self._is_near_limit:
             self._raise_baseline(towards=resident - held_bytes, elapsed_s=now - self._measured_at)

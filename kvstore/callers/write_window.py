@@ -80,7 +80,8 @@ class WriteWindow:
     def __init__(self, clock: Callable[[], float], *, latency_s: float) -> None:
         self._clock = clock
         self._latency_s = latency_s
-        self._latency_min_s, self._scale = math.inf, 1.0
+        self._latency_min_s = math.inf
+        self._scale = 1.0
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
         self._waiting: dict[object, list[_Waiter]] = {}  # a heap for each caller
         self._reserved: Counter[object] = Counter()  # the part of each share that came from the reserve
@@ -108,7 +109,8 @@ class WriteWindow:
     async def wait(self, account: _Account, units: int) -> Ticket:
         """Wait for admission after `try_enter` has failed. Of one caller's connections, the least served goes first."""
         admitted: asyncio.Future[Ticket] = asyncio.get_running_loop().create_future()
-        waiting, started_at = self._waiting.setdefault(account.caller, []), self._clock()
+        waiting = self._waiting.setdefault(account.caller, [])
+        started_at = self._clock()
         heapq.heappush(waiting, (account.tag, next(self._arrivals), account, units, admitted))
         try:
             ticket = await admitted
@@ -149,7 +151,8 @@ class WriteWindow:
 
     def forget_latency(self) -> None:
         """Measure the latency of a write anew, because the leader or the members have changed."""
-        self._latency_min_s, self._scale = math.inf, 1.0
+        self._latency_min_s = math.inf
+        self._scale = 1.0
 
     def _measure_latency(self, ticket: Ticket) -> None:
         latency_s = self._clock() - ticket.entered_at

@@ -525,7 +525,8 @@ def restore_command(
 
 def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], None]:
     """Return a function that takes the size of each chunk read from `backup`, and reports their sum."""
-    done_bytes, total_bytes = 0, backup.stat().st_size if backup.exists() else None
+    done_bytes = 0
+    total_bytes = backup.stat().st_size if backup.exists() else None
 
     def advance(size_bytes: int) -> None:
         nonlocal done_bytes

@@ -199,7 +199,8 @@ def _stored_peer_address(directory: Path) -> Address | None:
 
 def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | None:
     """Return the TLS settings for peers. As in etcd, the URL's scheme decides whether the certificates are used."""
-    config, is_https = tls.peer(), urlsplit(listen_url.strip()).scheme == "https"
+    config = tls.peer()
+    is_https = urlsplit(listen_url.strip()).scheme == "https"
     if config is not None and config.accepts_plaintext:  # --peer-tls-mode: the port serves both schemes
         return config
     if ("http://" if is_https else "https://") in f"{listen_url},{member_urls}".lower():
@@ -309,9 +310,11 @@ def command(context: click.Context, /, **settings: Any) -> None:
             ignored[variable] = "etcd has no such flag"
     ignored |= _pop_ignored_flags(settings)
     _pop_refused_flags(settings)
-    level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
+    level = _LOG_LEVELS[settings.pop("log_level")]
+    is_json = settings.pop("log_format") == "json"
     try:
-        tls, adjustments = TlsFlags.pop_from(settings), _adjust(settings)
+        tls = TlsFlags.pop_from(settings)
+        adjustments = _adjust(settings)
         config = build_config(tls=tls, **settings)
         configure_logging(level=level, log_format="json" if is_json else "text", node_id=config.node_id)
         for reason in dict.fromkeys(ignored.values()):
@@ -367,7 +370,8 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
         if settings[name] > maximum:
             changes.append(f"--{name.replace('_', '-')} {settings[name]} is lowered to the maximum, {maximum}")
             settings[name] = maximum
-    flag, interval = "--watch-progress-notify-interval", settings["watch_progress_notify_interval"]
+    flag = "--watch-progress-notify-interval"
+    interval = settings["watch_progress_notify_interval"]
     interval_s = parse_duration(interval, flag=flag)
     if interval_s < 0.1:
         settings["watch_progress_notify_interval"] = applied = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
@@ -392,7 +396,8 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
         if name != "config_file" and context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
     known = {flag for parameter in command.params for flag in parameter.opts}
-    arguments, settings = [], read_config_file(path)
+    arguments = []
+    settings = read_config_file(path)
     if "initial-cluster" in ignored and "initial-cluster" not in settings:
         raise ConfigError(
             f"--config-file {path} replaces all flags and variables, so this member would ignore --initial-cluster "

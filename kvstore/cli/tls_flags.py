@@ -74,12 +74,14 @@ class TlsFlags:
         if not self.certs_dir:
             return self.client(), self.peer()
         directory = CertsDirectory(Path(self.certs_dir))
-        (cert, key), ca = directory.node(node_id), directory.ca.cert
+        (cert, key) = directory.node(node_id)
+        ca = directory.ca.cert
         files = {"cert_file": cert, "key_file": key, "trusted_ca_file": ca}
         files |= {f"peer_{name}": path for name, path in files.items()}
         defaults: dict[str, Any] = {name: str(path) for name, path in files.items() if not getattr(self, name)}
         flags = replace(self, **defaults, client_cert_auth=True)
-        client, peer = flags.client(), flags.peer()
+        client = flags.client()
+        peer = flags.peer()
         assert client is not None
         client = replace(
             client,
@@ -124,7 +126,8 @@ class TlsFlags:
             raise ConfigError(f"--{given[0]} needs --{' and --'.join(missing)}".replace("_", "-"))
 
     def _config(self, cert: str, key: str, *, ca: str | None, crl: str | None) -> TlsConfig:
-        lowest, highest = self.tls_min_version or "TLS1.2", self.tls_max_version or "TLS1.3"
+        lowest = self.tls_min_version or "TLS1.2"
+        highest = self.tls_max_version or "TLS1.3"
         for flag, version in (("--tls-min-version", lowest), ("--tls-max-version", highest)):
             if version not in _VERSIONS:
                 raise ConfigError(f"{flag} ({version}) must be TLS1.2 or TLS1.3")

@@ -181,7 +181,8 @@ class EmbeddedReads:
 
     def close(self) -> None:
         """Leave all further reads to the client, which refuses them."""
-        self._is_closed, self._cache = True, None
+        self._is_closed = True
+        self._cache = None
 
     def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:  # noqa: D102
         cache = self._cache
@@ -211,7 +212,8 @@ class EmbeddedReads:
         """Return an entry for each key, or None if the node must answer."""
         if min(len(keys), TXN_OPERATIONS_MAX) > cache.table.txn_operations_max:
             return None
-        entries, size_bytes = [], 0
+        entries = []
+        size_bytes = 0
         for key in keys:
             self._keys_until_pause -= 1
             if self._keys_until_pause < 0:

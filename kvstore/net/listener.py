@@ -426,7 +426,8 @@ def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connectio
 
 async def wait_readable(sock: socket.socket) -> None:
     """Wait for input or a connection. Unlike `loop.sock_accept`, this leaks no socket when it is cancelled."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_reader(sock.fileno(), ready.set)
     try:
         await ready.wait()

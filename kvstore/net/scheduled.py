@@ -64,7 +64,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
         Otherwise the node could fill up with parts of requests, none of which can be served.
         """
-        account, size = self.account, _UPLOAD_COPIES * missing_bytes
+        account = self.account
+        size = _UPLOAD_COPIES * missing_bytes
         if size <= account.reserved_bytes:
             self._reserve(size)
         elif missing_bytes > _LARGE_UPLOAD_BYTES and not (account.is_anonymous or account.is_closed):
@@ -78,7 +79,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def can_expect(self, missing_bytes: int) -> bool:
         """Return whether there is memory for that much, or it is worth waiting for."""
-        size, reserved_bytes = _UPLOAD_COPIES * missing_bytes, self.account.reserved_bytes
+        size = _UPLOAD_COPIES * missing_bytes
+        reserved_bytes = self.account.reserved_bytes
         return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.can_reserve_upload(
             size - reserved_bytes
         )
@@ -144,7 +146,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         """Connect the layer above."""
         self._socket = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass asyncio's
         # These are called for every response, and need nothing from this layer.
-        self.write, self.is_closing = self._socket.write, self._socket.is_closing  # type: ignore[method-assign]
+        self.write = self._socket.write  # type: ignore[method-assign]
+        self.is_closing = self._socket.is_closing  # type: ignore[method-assign]
         self._protocol.connection_made(self)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
@@ -160,7 +163,9 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def buffer_updated(self, size: int) -> None:
         """Hand the input on now if it is the caller's turn, and otherwise later."""
-        account, scheduler, data = self.account, self.account.scheduler, bytes(_read_buffer.view[:size])
+        account = self.account
+        scheduler = self.account.scheduler
+        data = bytes(_read_buffer.view[:size])
         if self._is_waiting or (scheduler.is_contended and account.must_wait()):
             self._steps.append((partial(self._deliver, data), size))
             was_waiting = self._is_waiting

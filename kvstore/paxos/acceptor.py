@@ -74,7 +74,9 @@ class Acceptor:
             Whether the ballot is current (not below the promise), so that this node may follow the sender. It does not
             say whether the acceptor voted, which only an `Accepted` message tells.
         """
-        ballot, slot, value = message.ballot, message.slot, message.value
+        ballot = message.ballot
+        slot = message.slot
+        value = message.value
         if ballot < self.promised:
             self._outbox.send(sender, Nack(self.promised))
             return False

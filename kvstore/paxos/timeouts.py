@@ -55,7 +55,8 @@ class AdaptiveTimeouts:
         self._samples.append(min(round_trip_s, self._rto_max_s))
         round_trip_s = min(self._samples)
         if self._smoothed_s is None or round_trip_s < self._smoothed_s / 2:
-            self._smoothed_s, self._variation_s = round_trip_s, round_trip_s / 2
+            self._smoothed_s = round_trip_s
+            self._variation_s = round_trip_s / 2
         else:
             self._variation_s += (abs(self._smoothed_s - round_trip_s) - self._variation_s) / 4
             self._smoothed_s += (round_trip_s - self._smoothed_s) / 8

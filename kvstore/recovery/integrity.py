@@ -77,7 +77,8 @@ async def verify_state(
     """
     if with_history:
         await _run_check(check_pages, state_db)
-    verification, is_done = Verification(with_history=with_history), False
+    verification = Verification(with_history=with_history)
+    is_done = False
     while not is_done:
         is_done, elapsed_s = await _run_check(_verify_step, state_db, verification, rows_per_step)
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
@@ -101,7 +102,8 @@ async def scrub(state_db: Path, read_decided: ReadDecided, status: Callable[[], 
 
 
 async def _verify_log(read_decided: ReadDecided, status: Callable[[], Status]) -> None:
-    start, end = Slot(0), status().decided_end
+    start = Slot(0)
+    end = status().decided_end
     while (start := max(start, status().first_slot)) < end:  # the log may be truncated meanwhile
         entries = await read_decided(start, end, _LOG_READ_BYTES)  # which verifies each record's checksum
         start = Slot(entries[-1].slot + 1 if entries else start + 1)

@@ -112,7 +112,8 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
             raise
         _check_replaceable(directory, error, has_peers=has_peers)
         if not reset_log(directory, node_id=node_id):
-            reason, remedy = "the node's identity is lost too", "use --join and --replace with an empty directory"
+            reason = "the node's identity is lost too"
+            remedy = "use --join and --replace with an empty directory"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
         with translate_os_errors(marker):
             marker.unlink(missing_ok=True)
@@ -153,7 +154,8 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
             configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
         )
         if has_peers and is_needed_for_quorum:
-            reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
+            reason = "there is no quorum without it"
+            remedy = "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
         has_peers = _state_has_peers(data.state)
@@ -305,7 +307,8 @@ def recover_replica(
         SnapshotNeeded: If slots are missing between the state and the log, or the node has joined and has no state
             yet. Install a snapshot and call again.
     """
-    identity, cluster = log.identity, log.cluster_info
+    identity = log.identity
+    cluster = log.cluster_info
     assert cluster is not None, "the cluster is not bootstrapped"
     recovered = _reconcile(log, store)
     if not store.configurations():

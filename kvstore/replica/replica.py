@@ -222,7 +222,8 @@ class Replica:
 
     def check_health(self, now: float) -> None:
         """Update and publish this node's health and, as leader, start a handover to a fitter voter if that is due."""
-        health, is_leaving = self.health, self._paxos.config.acceptor_id in self.membership.configuration.leaving
+        health = self.health
+        is_leaving = self._paxos.config.acceptor_id in self.membership.configuration.leaving
         health.set_impairment(Impairment.LEAVING, "it is being removed from the cluster" if is_leaving else None)
         health.check_disk(
             now,
@@ -239,7 +240,8 @@ class Replica:
         Returns:
             None if this node does not lead, no other voter is alive, or `to` has reported that it cannot lead.
         """
-        progress, successor = self._paxos.progress(), best_successor(self._paxos)
+        progress = self._paxos.progress()
+        successor = best_successor(self._paxos)
         if progress is None or successor is None:
             return None
         if to is not None and to in progress.reports and not judge_report(progress.reports[to]).may_lead:

@@ -79,7 +79,8 @@ def _notify_systemd(address: str) -> None:
 
 def _client_command(config: ServerConfig) -> str:
     """Return a `kv-client` command that reaches this node from its own machine and working directory."""
-    address, tls = config.listen_client, config.client_tls
+    address = config.listen_client
+    tls = config.client_tls
     if tls is None or address.is_unix or address in config.plaintext_addresses:
         endpoint = f"127.0.0.1:{address.port}" if is_wildcard(address.host) else str(address)
         return shlex.join(["kv-client", "--endpoints", endpoint, "status"])
@@ -130,7 +131,8 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
 
     `acceptor_id` identifies this node in the member list, which `node.configuration()` returns.
     """
-    address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
+    address = str(config.advertise_peer)
+    is_wildcard_host = is_wildcard(config.peers[config.node_id].host)
     # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if this node is the only member
     # and nodes that join later could not dial it: it has a wildcard host, or it started on the default address.
     addresses = list(node.configuration().addresses.values())

@@ -35,7 +35,9 @@ def background_tasks(
     fail: Callable[[BaseException], None],
 ) -> dict[str, Work]:
     """Return the tasks by name, for `Supervisor.running`. `fail` ends the node."""
-    node, directory, acceptor_id = running.node, storage.log.directory, storage.log.acceptor_id
+    node = running.node
+    directory = storage.log.directory
+    acceptor_id = storage.log.acceptor_id
     tasks: dict[str, Work] = {}
     if config.embedded_socket is not None:
         tasks["row table"] = RowPublisher(node, running.serving, directory.path).run()

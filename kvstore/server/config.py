@@ -391,7 +391,8 @@ class ServerConfig:
 
 
 def _check_conflicts(given: SimpleNamespace) -> None:
-    has_peers, has_join = given.peers is not None, given.join is not None
+    has_peers = given.peers is not None
+    has_join = given.join is not None
     if has_join and not 0 < (given.node_id or 0) <= NODE_ID_MAX:
         raise ConfigError(f"--join needs an --id from 1 to {NODE_ID_MAX}")
     if given.replace and not (has_join or has_peers):
@@ -428,7 +429,8 @@ def _resolve_addresses(given: SimpleNamespace) -> None:
     has_all_peers = has_peers and given.peer_addresses.keys() <= given.peers.keys()
     given.needs_data = given.may_bootstrap and not has_all_peers and not is_alone
     clients = _resolve_client_listeners(given, has_id=given_id is not None, is_alone=is_alone)
-    given.listen_client, given.extra_listen_client = clients[0], tuple(clients[1:])
+    given.listen_client = clients[0]
+    given.extra_listen_client = tuple(clients[1:])
     if is_alone and (given.embedded_socket or all(client.is_unix for client in clients)):
         given.listen_peer = None
         _check_has_no_peers(given.data_dir)

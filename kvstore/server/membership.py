@@ -70,7 +70,8 @@ async def join_cluster(
         ClusterMismatch: If the node's settings or data do not match the cluster.
         ConfigError: If the peer port cannot be bound.
     """
-    log, store = storage.log, storage.store
+    log = storage.log
+    store = storage.store
     local_client_port = await run_in_own_thread(config.find_local_client_port)  # which resolves names
     startup = Startup(config, log, store, tls, on_step=port.show_start_step)
     is_new = log.cluster_info is None
@@ -84,7 +85,8 @@ async def join_cluster(
             raise refusal_to_start_empty(config)
 
         bootstrap = _create_bootstrap(config, storage)
-        start_id, clock = secrets.randbits(64), _create_clock(config)
+        start_id = secrets.randbits(64)
+        clock = _create_clock(config)
         addresses = {node_id: str(address) for node_id, address in config.peer_addresses.items()}
         transport = PeerTransport(
             handle_hello=bootstrap.handle_hello,
@@ -134,7 +136,8 @@ async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: 
 
 def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstrap:
     """Create what founds a cluster. A member needs it too, to answer the founders that have yet to finish."""
-    cluster, listed = storage.log.cluster_info, {node_id: str(address) for node_id, address in config.peers.items()}
+    cluster = storage.log.cluster_info
+    listed = {node_id: str(address) for node_id, address in config.peers.items()}
     return ClusterBootstrap(
         node_id=config.node_id,
         storage_id=storage.log.identity.storage_id,
@@ -159,5 +162,6 @@ def _has_name_allowlist(config: ServerConfig) -> bool:
 
 def _is_unprivileged_user(config: ServerConfig, store: StoreReader, common_name: str) -> bool:
     """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
-    tls, user = config.client_tls, store.auth.users.get(common_name)
+    tls = config.client_tls
+    user = store.auth.users.get(common_name)
     return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)

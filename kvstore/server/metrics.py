@@ -72,7 +72,8 @@ class ServerMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        config, timers = self._config, self._timers
+        config = self._config
+        timers = self._timers
         yield _gauge_by("server_id", "etcd_server_id", "Member id, in hexadecimal.", {f"{config.node_id:x}": 1})
         yield _gauge_by("server_version", "etcd_server_version", "Version of the etcd API.", {ETCD_API_VERSION: 1})
         yield _gauge_by("release", "kvstore_build_info", "Release of kvstore.", {RELEASE: 1})
@@ -136,8 +137,10 @@ class NodeMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        node, replica = self._node, self._node.replica
-        status, log = replica.status(), self._log.stats()
+        node = self._node
+        replica = self._node.replica
+        status = replica.status()
+        log = self._log.stats()
         yield from _state_metrics(self._state(), node)
         yield from _gauges(
             # Despite their names, these two are gauges in etcd too.
@@ -172,7 +175,9 @@ def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
     has_leader = is_leader = is_learner = is_voting = False
     if node is not None:
         status = node.status()
-        has_leader, is_leader, is_learner = status.leader is not None, node.is_leader, status.is_learner
+        has_leader = status.leader is not None
+        is_leader = node.is_leader
+        is_learner = status.is_learner
         # A backlogged replica has so many decided slots left to apply that it accepts no further proposals.
         is_voting = has_leader and not is_learner and not node.replica.is_backlogged
     states = {each.value: each is state for each in NodeState}
@@ -192,7 +197,8 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
     """Return, by flag, the settings with which behaviour would otherwise depend on who leads or which node is asked."""
     history = config.auto_compaction
     retention = f"{history.seconds:.12g}s" if history.seconds else str(history.revisions or 0)
-    tls, tls_mode = config.peer_tls, "off"
+    tls = config.peer_tls
+    tls_mode = "off"
     if tls is not None:
         tls_mode = "allow" if tls.dials_plaintext else "prefer" if tls.accepts_plaintext else "require"
     return {
@@ -239,12 +245,15 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
     """Yield what heartbeat replies say about the other members. Only the leader gets those."""
     if (progress := replica.progress()) is None:
         return
-    now, status = monotonic_clock(), replica.status()
-    lags, ages = {}, {}
+    now = monotonic_clock()
+    status = replica.status()
+    lags = {}
+    ages = {}
     for member in replica.membership.configuration.members:
         if member != status.acceptor_id:
             # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.
-            peer, report = str(node_id_of(member)), progress.reports.get(member)
+            peer = str(node_id_of(member))
+            report = progress.reports.get(member)
             ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
             if report is not None:
                 # `lag_slots` is the lag when the reply arrived. Slots decided since then count as lag only if the
@@ -262,7 +271,9 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
 
 def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
     """Yield the traffic per peer. As in etcd, the labels are member ids in hexadecimal."""
-    sent, received, failures = Counter[str](), Counter[str](), Counter[str]()
+    sent = Counter[str]()
+    received = Counter[str]()
+    failures = Counter[str]()
     round_trips = {}
     for link in transport.links:
         peer = f"{node_id_of(link.peer):x}"

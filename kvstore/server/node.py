@@ -235,7 +235,8 @@ class Node(ClientRequests):
         status = self.replica.status()
         # A membership change takes effect some slots after it is decided. `configurations()` lists the configuration in
         # effect first, followed by those that are still to take effect.
-        newest, in_effect = self.configuration().voters, self.replica.configurations()[0].configuration.voters
+        newest = self.configuration().voters
+        in_effect = self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
             leader=status.leader and node_id_of(status.leader),
@@ -273,7 +274,8 @@ class Node(ClientRequests):
         self.replica.health.set_impairment(impairment, reason)
 
     def _report_health(self) -> None:
-        before, health = self.health, self.replica.health.status
+        before = self.health
+        health = self.replica.health.status
         self.health = health
         if health != before._replace(reason=health.reason):
             self._follow_health()
@@ -376,7 +378,8 @@ class Node(ClientRequests):
             if store.phase is not Phase.IN_SLOT:
                 break
         response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
-        response.header.revision, response.time_ms = store.revision, max(self.time_ms(), store.stamps.time_ms)
+        response.header.revision = store.revision
+        response.time_ms = max(self.time_ms(), store.stamps.time_ms)
         for run in store.timeline.tail(RUNS_MAX).runs:
             response.runs.add(first_slot=run.first_slot, digest=run.digest)
         if first_slot < store.applied_end:
@@ -387,7 +390,8 @@ class Node(ClientRequests):
                     entries = await self.read_decided(read.start, read.end, read.bytes_max)
                     response.is_truncated = not entries and first_slot < self.replica.status().first_slot
                 case _:
-                    entries, response.is_truncated = (), True
+                    entries = ()
+                    response.is_truncated = True
             response.values.extend(encode_value(entry.value) for entry in entries)
         return response
 
@@ -447,7 +451,10 @@ class Node(ClientRequests):
         self._disk_threads.close()
 
     async def _run_iterations(self) -> None:
-        replica, store, thrifty, loop = self.replica, self.store, self._thrifty_sender, asyncio.get_running_loop()
+        replica = self.replica
+        store = self.store
+        thrifty = self._thrifty_sender
+        loop = asyncio.get_running_loop()
         append = with_failpoints(self._append, "log_write.before", "log_write.after")
         handled_request_count = 0
         while not self._stopping:
@@ -463,7 +470,9 @@ class Node(ClientRequests):
                 await self._wakeup
             if self._request_count > handled_request_count + 1:  # a single new request is not delayed for batching
                 await self._gather_requests()
-            handled_request_count, self.has_work, now = self._request_count, False, monotonic_clock()
+            handled_request_count = self._request_count
+            self.has_work = False
+            now = monotonic_clock()
             while self._inbox:
                 self._inbox.popleft()(now)
             for step in replica.run_loop_iteration(now):
@@ -505,7 +514,8 @@ class Node(ClientRequests):
         """Wake the loop at `_deadline`. Postponing that costs nothing, because a timer that is early sets the next."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_deadline, loop = self._deadline, asyncio.get_running_loop()
+        self._timer_deadline = self._deadline
+        loop = asyncio.get_running_loop()
         if (delay_s := self._deadline - monotonic_clock()) > 0:
             self._timer = loop.call_later(max(delay_s, _TIMER_RESOLUTION_S), self._set_timer)
         else:

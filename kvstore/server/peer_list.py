@@ -31,7 +31,8 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
         number, equals, rest = entry.partition("=")
         if not equals or not number.strip().isdecimal() or not 0 < int(number) <= NODE_ID_MAX:
             raise ConfigError(f"{flag}: {entry!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
-        node_id, address = NodeId(int(number)), Address.parse(rest, flag=flag)
+        node_id = NodeId(int(number))
+        address = Address.parse(rest, flag=flag)
         if peers.get(node_id, address) != address:
             raise ConfigError(f"{flag}: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
         peers[node_id] = address

@@ -30,7 +30,8 @@ async def recover(
     Raises:
         ClusterMismatch: If the node learns that it has been removed while it waits for a snapshot.
     """
-    log, store = storage.log, storage.store
+    log = storage.log
+    store = storage.store
     # A cluster restored from a backup raises its revision, so as not to reuse any that clients have already seen.
     bump_revision_after_restore(storage.connection, store, bootstrap_time_ms=membership.cluster.created_at_ms)
     timing = PaxosConfig(

@@ -65,7 +65,9 @@ async def run_node(
     supervisor: Supervisor,
 ) -> AsyncIterator[RunningNode]:
     """Verify the state if need be, start the node loop and connect to the peers. At the end, drain the clients."""
-    log, transport, frontend = storage.log, membership.transport, port.frontend
+    log = storage.log
+    transport = membership.transport
+    frontend = port.frontend
     report_room = partial(replica.health.set_impairment, Impairment.NO_ROOM_FOR_SNAPSHOT)
     fetcher = SnapshotFetcher(replica.store, storage.snapshot_files, fetch=transport.fetch_snapshot, report=report_room)
     node = Node(
@@ -148,7 +150,8 @@ def _inform_write_window(window: WriteWindow, node: Node) -> None:
 
 async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport: PeerTransport) -> None:
     """Wait for what must precede the first client call. A leader is not among that: calls can wait for one."""
-    node, serving = running.node, running.serving
+    node = running.node
+    serving = running.serving
 
     # The data directory may be an old copy. Wait until a quorum shares its timeline, or no further peer can be asked.
     serving.set_start_step(StartStep("this node is starting and comparing its history with its peers"))

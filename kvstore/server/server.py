@@ -78,7 +78,9 @@ class Server:
 
     async def start(self) -> None:
         """Start the node and return once it serves clients or is quarantined. Call `stop` even if this raises."""
-        config, supervisor, rng = self._config, self._supervisor, self._rng
+        config = self._config
+        supervisor = self._supervisor
+        rng = self._rng
         hold = self._resources.enter_async_context  # until `stop`
 
         # Find unusable certificates and ports before anything is written.

@@ -81,8 +81,10 @@ class Serving:
 
     def update(self) -> None:
         """Compute the state again. Call this whenever one of the facts may have changed."""
-        node, divergence = self._node, self._divergence
-        status, configuration = node.replica.status(), node.configuration()
+        node = self._node
+        divergence = self._divergence
+        status = node.replica.status()
+        configuration = node.configuration()
         facts = NodeFacts(
             self._start_step,
             # The health has these two as well, but only from its next periodic check.

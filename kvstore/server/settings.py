@@ -35,7 +35,8 @@ class Remedy(NamedTuple):
     def as_command(self) -> str:
         """Spell it out as this `kv-server`'s command line, with the remedy's flags in place of the given ones."""
         replaced = set(map(flag_of, self.flags))
-        kept, is_replaced = [], False
+        kept = []
+        is_replaced = False
         for argument in sys.argv[1:]:
             if argument.startswith("--"):
                 is_replaced = argument.partition("=")[0] in replaced

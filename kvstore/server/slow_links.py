@@ -19,10 +19,12 @@ async def warn_of_slow_links(replica: Replica, election_timeout_s: float) -> Non
     warned_in = None
     while True:
         await asyncio.sleep(election_timeout_s)
-        progress, since = replica.progress(), monotonic_clock() - election_timeout_s
+        progress = replica.progress()
+        since = monotonic_clock() - election_timeout_s
         if progress is None or progress.leader_since >= since:
             continue
-        configuration, prompt = replica.configurations()[0].configuration, progress.replied_since(since)
+        configuration = replica.configurations()[0].configuration
+        prompt = progress.replied_since(since)
         is_slow = is_quorum(configuration, progress.alive) and not is_quorum(configuration, prompt)
         if is_slow and warned_in != replica.promised:
             warned_in = replica.promised

@@ -118,7 +118,8 @@ def check_may_found(config: ServerConfig) -> None:
     """
     if len(config.peers) > 1:
         return
-    entry, listeners = config.peers[config.node_id], config.peer_listeners
+    entry = config.peers[config.node_id]
+    listeners = config.peer_listeners
     if not (shared := find_shared_addresses(entry, listeners, _FOUNDING_LOOKUP_TIMEOUT_S)):
         return
     given = (config.peer_addresses.get(config.node_id, entry), *listeners)
@@ -261,7 +262,8 @@ class Startup:
                 f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {found[0]}; "
                 "correct the flags, or join with an empty directory"
             )
-        config, size = self._config, len(cluster.configuration.members)
+        config = self._config
+        size = len(cluster.configuration.members)
         # A sole member decides every change itself, and needs no quorum that would tell it of a later one.
         epochs = [reply.configuration.epoch for reply in replies if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
@@ -275,7 +277,8 @@ class Startup:
 
     def _check_longer_peer_list(self, cluster: ClusterInfo) -> None:
         """Refuse a list that would make an unreplicated node pass for one of several. Any other is merely outdated."""
-        config, configuration = self._config, cluster.configuration
+        config = self._config
+        configuration = cluster.configuration
         size = len(configuration.members)
         problem = f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}"
         past_and_present = {*cluster.peers, *map(node_id_of, (*configuration.members, *configuration.removed))}
@@ -336,7 +339,8 @@ class Startup:
         entry for this node in `--peer-addresses`, by `--advertise-peer` or, without `--peers`, by a `--listen-peer`
         that is not a wildcard.
         """
-        config, stored = self._config, load_configurations(self._store)
+        config = self._config
+        stored = load_configurations(self._store)
         if stored and config.node_id not in config.peer_addresses:
             newest = ClusterConfiguration.of(stored[-1].configuration)
             if (member := newest.acceptor_id_of(config.node_id)) is not None:
@@ -403,7 +407,8 @@ class Startup:
         reason += _describe_access_errors(access_errors)
         self._on_step(StartStep(reason, is_blocked=True))
         if time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
-            self._reported, self._reported_at = set(), time.monotonic()
+            self._reported = set()
+            self._reported_at = time.monotonic()
         if reason not in self._reported:
             self._reported.add(reason)
             advice = {"advice": remedy.as_command()} if remedy else {}

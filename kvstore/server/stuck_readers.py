@@ -28,7 +28,8 @@ _RETRY_S: Final = 30.0
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
     """Run until cancelled."""
-    store, wal = node.store, Path(f"{state_db}-wal")
+    store = node.store
+    wal = Path(f"{state_db}-wal")
 
     def move_to_copy(_now: float) -> str | None:
         copy = clear_scratch_file(state_db)
@@ -51,7 +52,8 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         size_bytes = _size_bytes(wal)
-        is_growing, previous_bytes = size_bytes > previous_bytes > 0, size_bytes
+        is_growing = size_bytes > previous_bytes > 0
+        previous_bytes = size_bytes
         if not is_growing or size_bytes < max(WAL_BYTES_MAX, store.used_pages_bytes()):
             continue
         if not store.is_checkpoint_blocked:  # the WAL also grows while checkpoints wait for a stalled disk

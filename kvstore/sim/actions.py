@@ -123,7 +123,8 @@ def _txn(action: CompareAndSwap) -> TxnRequest:
 
 
 def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
-    (compare,), (change,) = request.compare, request.success
+    (compare,) = request.compare
+    (change,) = request.success
     name = _TARGET_NAMES[compare.target]
     value = change.request_put.value if change.HasField("request_put") else None
     queue = b"".join(inner.key for inner in change.request_txn.compare)  # the lock service spares a queue's oldest key

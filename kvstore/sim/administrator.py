@@ -28,7 +28,8 @@ class Administrator:
 
     def change_membership(self, target: Machine, rng: Random) -> bool:
         """Start a random change, and return False if none is possible. A removal prefers `target`."""
-        world, configuration = self._world, self._world.consensus_checker.newest_configuration
+        world = self._world
+        configuration = self._world.consensus_checker.newest_configuration
         if not world.up_nodes or self._has_undetected_rollback():
             return False
         member = target.acceptor_id

@@ -192,7 +192,8 @@ def draw_plan(
             fault_rng, kind, nodes, fault_id=len(plan) + 1, at=at, until=until, election_timeout_s=election_timeout_s
         )
         if kind is FaultKind.CLOCK_DRIFT and clock_drift:
-            slowest, fastest = 1 - clock_drift / 2, 1 + clock_drift / 2
+            slowest = 1 - clock_drift / 2
+            fastest = 1 + clock_drift / 2
             fault = replace(fault, amount=min(max(fault.amount, slowest), fastest))
         plan.append(fault)
         at += rng.expovariate(1.0 / gap_s)

@@ -198,7 +198,9 @@ class Nemesis:
 
     def _fail_connections(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Fail some of the connections (two each way) between `machine` and a peer. The nodes must recover unaided."""
-        network, rng, links = self._world.network, self._rng(fault), self._links(fault, machine)
+        network = self._world.network
+        rng = self._rng(fault)
+        links = self._links(fault, machine)
         if not links:
             return None
         for connection in rng.sample(network.connections(*rng.choice(links)), rng.choice((1, 1, 1, 2, 3, 4))):
@@ -286,7 +288,8 @@ class Nemesis:
 
     def _fill_disk(self, fault: Fault, machine: Machine) -> _Undo:
         """Fill a disk. Some programs go on to take the space that the node frees by deleting its reserve."""
-        volume, is_greedy = machine.disk.volume, self._rng(fault).random() < 0.5
+        volume = machine.disk.volume
+        is_greedy = self._rng(fault).random() < 0.5
 
         def fill() -> None:
             # The first call, at `fault.at`, comes before the fault is recorded as active.

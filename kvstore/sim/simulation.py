@@ -137,7 +137,8 @@ class Simulation:
         must satisfy `_has_recovered` again, within the same timeout after the deadline for that expiry. An election
         postpones that deadline. `LeaseChecker` checks by how much.
         """
-        config, next_event_at = self.config.world, self.world.scheduler.next_at
+        config = self.config.world
+        next_event_at = self.world.scheduler.next_at
         recovery_starts_at = self._faults_end_at
         if self._recovery_s is not None:
             idle_since = max(self._healed_at + self._recovery_s, *self._elected_at.values())

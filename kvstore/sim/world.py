@@ -197,7 +197,8 @@ class World:
 
     def start(self) -> None:
         """Start the initial members."""
-        drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
+        drift = self.config.clock_drift / 2
+        period_s = self.config.election_timeout_s
         with self.errors_as_invariant_violations():
             for machine_id, machine in self.machines.items():
                 if machine_id in self.initial_members:
@@ -332,7 +333,8 @@ class World:
 
     def _read_clocks(self) -> ClockReadings:
         """Bound the nodes' clocks. If their drift is bounded, leases must last their TTL in true time."""
-        now, clocks = self.scheduler.now, [machine.clock for machine in self.machines.values()]
+        now = self.scheduler.now
+        clocks = [machine.clock for machine in self.machines.values()]
         if self.config.clock_drift:
             return ClockReadings(slowest=now * (1 - self.config.clock_drift / 2), fastest=now)
         return ClockReadings(now - sum(clock.lost_s for clock in clocks), now + sum(clock.gained_s for clock in clocks))
@@ -354,7 +356,8 @@ class World:
 
     def unfinished_membership_changes(self) -> list[str]:
         """Describe what remains until all joins, replacements and removals are complete."""
-        newest, members = self.consensus_checker.newest_configuration, self.members()
+        newest = self.consensus_checker.newest_configuration
+        members = self.members()
         remaining = []
         if not self.reconfiguration_checker.is_durably_in_effect(newest):
             remaining.append(f"configuration {newest.epoch} is not durably in effect")

@@ -82,7 +82,8 @@ class AlarmTable(Alarms):
         """Limit the batch's commands to the room that the leader found under its quota."""
         self._room_bytes = None
         if batch.HasField("quota_room"):
-            self._room_bytes, self._leader_id = batch.quota_room.size_bytes, batch.quota_room.member_id
+            self._room_bytes = batch.quota_room.size_bytes
+            self._leader_id = batch.quota_room.member_id
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""

@@ -97,7 +97,8 @@ class Executor:
             self._stamps.set_author(NO_AUTHOR if user is None else user.id)
         if (command := entry.WhichOneof("command")) == "put_batch":
             return (yield from self._apply_put_batch(slot, entry))
-        session, sequence = entry.session, entry.sequence
+        session = entry.session
+        sequence = entry.sequence
         try:
             cached = self._sessions.lookup(session, sequence, slot, entry.acknowledged_below) if session else None
         except RequestRejected as error:
@@ -124,10 +125,12 @@ class Executor:
     def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
         """Apply the puts in bulk if none is a retry and none can fail, otherwise one by one."""
         puts = entry.put_batch
-        keys, values = puts.keys[:], puts.values[:]
+        keys = puts.keys[:]
+        values = puts.values[:]
         leases = puts.leases[:] or [0] * len(keys)
         assert len(keys) == len(values) == len(leases) > 0, f"slot {slot}: malformed put batch of {len(keys)} keys"
-        session, sequence = entry.session, entry.sequence
+        session = entry.session
+        sequence = entry.sequence
         is_bulk = (
             all(keys)
             and self._sessions.are_new(session, sequence, len(keys))
@@ -265,7 +268,8 @@ class Executor:
 
     def _revoke(self, lease_id: int) -> Resumable[bool]:
         """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
-        keyspace, leases = self._keyspace, self._keyspace.leases
+        keyspace = self._keyspace
+        leases = self._keyspace.leases
         if lease_id not in leases:
             return False
         for keys in keyspace.lease_key_pages(lease_id):
@@ -280,7 +284,8 @@ class Executor:
 
         This follows the whole command, because a transaction may move a lease from one key to another.
         """
-        index, leases = self._keyspace.index, self._keyspace.leases
+        index = self._keyspace.index
+        leases = self._keyspace.leases
         while index.detached_leases:
             lease_id, _ = index.detached_leases.popitem()
             if leases.ends_with_keys(lease_id) and not index.lease_has_keys(lease_id):

@@ -56,7 +56,8 @@ class AuthRejected(RequestRejected):
     """One of etcd's auth errors. Clients compare its code and text."""
 
     def __init__(self, text: str, code: Code = Code.FAILED_PRECONDITION) -> None:
-        self.code, self.message = code, f"etcdserver: {text}"
+        self.code = code
+        self.message = f"etcdserver: {text}"
         super().__init__()
 
 
@@ -248,7 +249,8 @@ class Auth:
 
     def check_in_steps(self, principal: int, request: Any) -> Resumable[None]:
         """Raise `AccessDenied` unless the principal permits the keys and the leases that `request` names."""
-        permissions, kind = self.permissions(principal), type(request)
+        permissions = self.permissions(principal)
+        kind = type(request)
         if permissions.is_root or (kind is AuthCommand and request.HasField("store_token")):  # every user may log in
             return
         if kind is PutBatch:
@@ -409,7 +411,9 @@ class Auth:
     def _store_token(self, command: StoreToken, principal: int) -> None:
         if not self.is_enabled:
             raise AuthRejected("authentication is not enabled")
-        tokens, now_s, new_digest = self.tokens, command.now_s, command.token_hash.hex()
+        tokens = self.tokens
+        now_s = command.now_s
+        new_digest = command.token_hash.hex()
         self._drop_tokens([digest for digest, token in tokens.items() if token.expires_at_s <= now_s])
         if len(tokens) >= TOKENS_MAX and new_digest not in tokens:
             # Evict from the user with the most tokens, so that one user's repeated logins lock out nobody else.
@@ -441,7 +445,8 @@ class Auth:
 
     def _write(self, kind: str, name: str, value: object) -> None:
         """Replace a row, or delete it if `value` is None."""
-        row_name, encoded = f"auth/{kind}/{json.dumps(name)}", json.dumps(value)
+        row_name = f"auth/{kind}/{json.dumps(name)}"
+        encoded = json.dumps(value)
         self._hash.add_event("auth", row_name, encoded)
         if value is None:
             delete_meta_value(self._connection, row_name)
@@ -456,7 +461,9 @@ def _without_range(grants: list[Grant], key: bytes, range_end: bytes) -> list[Gr
 def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
     if not request.HasField("perm"):
         raise AuthRejected("permission not given", Code.INVALID_ARGUMENT)
-    key, end, kind = request.perm.key, request.perm.range_end, request.perm.permType
+    key = request.perm.key
+    end = request.perm.range_end
+    kind = request.perm.permType
     # The end must be above the key, unless it is empty (a single key) or a zero byte (no upper bound).
     if not key or b"\0" < end <= key or kind not in rpc.Permission.Type.values():
         raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)

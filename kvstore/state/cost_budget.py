@@ -251,7 +251,8 @@ class CostBudget:
         sizes: list[int] = []
         if request.count_only or not entries:
             return sizes
-        reads_values, keys_only = _reads_values(request), request.keys_only
+        reads_values = _reads_values(request)
+        keys_only = request.keys_only
         descending = request.sort_order == RangeRequest.DESCEND
         rest: Interval | None = keys
         size = 4  # pages start small because a range with a limit needs only its first keys
@@ -276,7 +277,8 @@ class CostBudget:
             The number of entries charged, and the number of keys whose newest row has an id of at least `row_id_end`.
         """
         self._charge(_SCAN_POINTS)
-        index, compacted = self._keyspace.index, self._compacted
+        index = self._keyspace.index
+        compacted = self._compacted
         # Page boundaries depend on garbage collection, so they differ between replicas. To get the same cost on all of
         # them, charge once after the loop, and for at most one entry more than the limit allows.
         entries_max = (_SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS) - self._points + 1

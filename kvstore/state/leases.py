@@ -65,7 +65,9 @@ class LeaseClock:
     def advance(self, slot: int, origin: Origin) -> None:
         """Account for a batch, before its commands are applied."""
         if origin.round != self.round or origin.acceptor_id != self.acceptor_id:
-            self.round, self.acceptor_id, self.other_ballots_end = origin.round, origin.acceptor_id, self.batches_end
+            self.round = origin.round
+            self.acceptor_id = origin.acceptor_id
+            self.other_ballots_end = self.batches_end
         self.batches_end = slot + 1
         if origin.decided_end >= self.other_ballots_end:
             self.now_ms += origin.elapsed_ms

@@ -62,7 +62,8 @@ class StoreReader:
         self._row_observer: Callable[[bytes, int], None] | None = None
 
     def _load_parts(self, database: Database, index: KeyIndex | None, scattered_writes: ScatteredWrites) -> None:
-        self._database, self._connection = database, database.connection
+        self._database = database
+        self._connection = database.connection
         progress = read_progress(self._connection)
         self._hash = StateHash(bytes.fromhex(progress.state_hash))
         self._rows = HistoryTable(self._connection, self._hash, next_row_id=progress.next_row_id)

@@ -288,7 +288,8 @@ class RetrySessions:
 
     def _evict_responses(self, session: _Session) -> None:
         """Evict the oldest responses until the cache fits its size limit or holds only the newest response."""
-        sizes, bytes_max = session.sizes, self._limits.response_bytes_per_session_max
+        sizes = session.sizes
+        bytes_max = self._limits.response_bytes_per_session_max
         while sizes and (
             sizes[0][0] <= session.evicted_through
             or (session.cached_bytes > bytes_max and sizes[0][0] < session.highest_sequence)
@@ -317,7 +318,8 @@ class RetrySessions:
         """Write the changes to SQLite, and delete the evicted responses there."""
         if not self._changed and not self._dropped:
             return
-        execute, executemany = self._connection.execute, self._connection.executemany
+        execute = self._connection.execute
+        executemany = self._connection.executemany
         for session_id in self._dropped:
             execute(_DROP_RESPONSES, (session_id,))
             execute(_DROP_SESSION, (session_id,))

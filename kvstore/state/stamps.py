@@ -91,14 +91,17 @@ class Stamps:
     def find(self, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
         """Return the stamp of each (key, revision), or an empty one unless the history has such a change."""
         keyspace = self._keyspace
-        compacted, first_row = keyspace.compacted_revision, self._first_readable_row()
+        compacted = keyspace.compacted_revision
+        first_row = self._first_readable_row()
         found: dict[tuple[bytes, int], Stamp] = {}
-        last_key, header = None, None
+        last_key = None
+        header = None
         with keyspace.pin(compacted):
             for key, revision in sorted(set(changes), reverse=True):  # so that each key's rows are walked only once
                 if key != last_key:
                     packed = keyspace.index.get(key)
-                    last_key, header = key, make_header(ROW_HEADER.unpack(packed)) if packed else None
+                    last_key = key
+                    header = make_header(ROW_HEADER.unpack(packed)) if packed else None
                 while header is not None and header.revision > revision:
                     skipped = self._header(header.skip_link) if header.skip_link >= first_row else None
                     if skipped is not None and skipped.revision >= revision:
@@ -129,7 +132,8 @@ class Stamper(Stamps):
         time_ms = min(origin.time_ms, _TIME_MAX_MS)
         if origin.resets_time and time_ms < self.time_ms:
             self._reset(time_ms)
-        self.time_ms, self.author = max(self.time_ms, time_ms), NO_AUTHOR
+        self.time_ms = max(self.time_ms, time_ms)
+        self.author = NO_AUTHOR
         self._hash.add_time(self.time_ms)
         self._keyspace.rows.set_stamp(self.time_ms, NO_AUTHOR)
 
@@ -141,7 +145,8 @@ class Stamper(Stamps):
             self._keyspace.rows.set_stamp(self.time_ms, author)
 
     def _reset(self, time_ms: int) -> None:
-        self.time_ms, revision = time_ms, self._keyspace.revision
+        self.time_ms = time_ms
+        revision = self._keyspace.revision
         self._resets = [reset for reset in self._resets if reset[1] < time_ms]
         self._connection.execute("DELETE FROM time_resets WHERE time_ms >= ?", (time_ms,))
         if not self._resets or self._resets[-1][0] < revision:

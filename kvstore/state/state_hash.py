@@ -22,7 +22,10 @@ _RESPONSES = struct.Struct("<BQQQ")  # tag, session, first sequence, count
 
 _INTEGER_MODULUS = 2**64  # negative integers are hashed in two's complement
 
-_EVENT_TAG, _INTEGER_TAG, _BYTES_TAG, _RESPONSES_TAG = 1, 2, 3, 4
+_EVENT_TAG = 1
+_INTEGER_TAG = 2
+_BYTES_TAG = 3
+_RESPONSES_TAG = 4
 _TIME_EVENT = _EVENT.pack(_EVENT_TAG, 2) + _BYTES.pack(_BYTES_TAG, 4) + b"time"
 
 

@@ -193,7 +193,8 @@ class StoreMaintainer(StoreReader):
         self.phase = phase
 
     def _mark_committed(self) -> None:
-        self.sqlite_committed_end, self._first_uncommitted_row = self.applied_end, self._rows.next_row_id
+        self.sqlite_committed_end = self.applied_end
+        self._first_uncommitted_row = self._rows.next_row_id
 
     @property
     def changes_since_sqlite_commit(self) -> int:
@@ -374,7 +375,8 @@ class Store(StoreMaintainer):
             StateUnusable: If the database is corrupt, unreadable or in an unsupported format.
         """
         connection.isolation_level = None  # disable implicit transactions
-        self._database, self._connection = Database(connection), connection
+        self._database = Database(connection)
+        self._connection = connection
         self.phase = self._phase_after(Event.LOAD)
         self.durable_end = 0
         try:
@@ -469,7 +471,8 @@ class Store(StoreMaintainer):
         return results
 
     def _begin_batch(self, slot: int, batch: CommandBatch) -> None:
-        version, origin = batch.version, batch.origin
+        version = batch.version
+        origin = batch.origin
         if version > LATEST_CLUSTER_VERSION:
             raise UnknownCommand(
                 f"slot {slot} needs cluster version {version}, but this release supports {LATEST_CLUSTER_VERSION}"

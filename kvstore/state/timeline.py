@@ -60,7 +60,8 @@ class Timeline:
         if proposer == self._proposer:
             return
         previous = self._runs[-1].digest if self._runs else b""
-        run, self._proposer = Run(slot, xxh3_64_digest(previous + proposer.encode(), slot)), proposer
+        run = Run(slot, xxh3_64_digest(previous + proposer.encode(), slot))
+        self._proposer = proposer
         RUNS.write(self._connection, [(slot, proposer, run.digest)])
         self._runs.append(run)
         if len(self._runs) > RUNS_MAX:
@@ -82,7 +83,8 @@ class Timeline:
         when it gets this node's tail.
         """
         end = min(self._applied_end, peer.applied_end)
-        ours, theirs = last_run_below(self._runs, end), last_run_below(peer.runs, end)
+        ours = last_run_below(self._runs, end)
+        theirs = last_run_below(peer.runs, end)
         if ours is None or theirs is None or ours == theirs:
             return None
         return max(ours.first_slot, theirs.first_slot)

@@ -196,7 +196,9 @@ def check_key_exists_if_required(keyspace: Keyspace, request: PutRequest) -> Non
 
 def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, budget: CostBudget) -> int:
     """Apply a put that passed `check_put_lease` and `check_key_exists_if_required`. Return its cost in work units."""
-    key, value, lease = request.key, request.value, request.lease
+    key = request.key
+    value = request.value
+    lease = request.lease
     size = len(key)
     if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := keyspace.live_header(key)):
         if request.prev_kv:
@@ -215,7 +217,8 @@ def execute_delete_range(
     keyspace: Keyspace, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: CostBudget
 ) -> Resumable[None]:
     """Delete the keys of a validated request as part of the write transaction in progress."""
-    deleted, with_previous = 0, request.prev_kv
+    deleted = 0
+    with_previous = request.prev_kv
     if request.range_end:
         pages: Iterable[list[bytes]] = keyspace.live_key_pages(interval(request.key, request.range_end))
     else:
@@ -308,13 +311,15 @@ def execute_puts(keyspace: Keyspace, plan: Plan, budget: CostBudget) -> Resumabl
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:  # too few puts for a bulk write to be faster
         for _, put in plan.operations:
-            key, value = put.key, put.value
+            key = put.key
+            value = put.value
             keyspace.put(key, value, put.lease)
             budget.work += 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
     else:
         for start in range(0, count, _PUTS_PER_STEP):
             puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
-            keys, values = [put.key for put in puts], [put.value for put in puts]
+            keys = [put.key for put in puts]
+            values = [put.value for put in puts]
             keyspace.put_distinct_keys(keys, values, [put.lease for put in puts])
             yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_WORK_UNIT
     revision = keyspace.revision + 1
@@ -367,7 +372,8 @@ def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int 
 
 def _compare_holds(keyspace: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
     """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
-    target, holds = compare.target, _OPERATORS[compare.result]
+    target = compare.target
+    holds = _OPERATORS[compare.result]
     expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd
     if header is None:
         return target != _VALUE and bool(holds(0, expected))

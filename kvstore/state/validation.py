@@ -134,8 +134,12 @@ def _check_and_parse(
         InvalidCompare: If a compare has an unknown target or result.
         KeyNotFound: If an operation is empty, as in etcd.
     """
-    compares, success, failure = request.compare, request.success, request.failure
-    compare_count, success_count, failure_count = len(compares), len(success), len(failure)
+    compares = request.compare
+    success = request.success
+    failure = request.failure
+    compare_count = len(compares)
+    success_count = len(success)
+    failure_count = len(failure)
     longest_list = max(compare_count, success_count, failure_count)
     if operations_max < longest_list <= 2 * operations_max:  # a put with a TTL counts once, without its grant
         counts = (sum(not op.HasField("request_lease_grant") for op in branch) for branch in (success, failure))

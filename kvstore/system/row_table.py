@@ -52,7 +52,8 @@ def table_name(directory: os.stat_result) -> str:
 def _find_cell(words: memoryview, key: bytes) -> tuple[int, int, int]:
     """Return the index of a key's cell, the cell's value and the key's tag."""
     digest = xxh3_64_intdigest(key, words[_SEED])
-    index, tag = _FIRST_CELL + digest % words[_CELL_COUNT], digest & _TAG_MASK
+    index = _FIRST_CELL + digest % words[_CELL_COUNT]
+    tag = digest & _TAG_MASK
     while (cell := words[index]) and cell & _TAG_MASK != tag:
         index += 1
     return index, cell, tag
@@ -109,7 +110,8 @@ class RowTableWriter:
     def withdraw(self) -> None:
         """Send the users to the node."""
         if not self.is_withdrawn:
-            self.is_withdrawn, self._free_cells = True, 0
+            self.is_withdrawn = True
+            self._free_cells = 0
             self._words[_VALID_UNTIL_MS] = 0
             self._resources.close()  # which releases the lock
 

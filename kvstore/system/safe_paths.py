@@ -112,7 +112,8 @@ def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple
     """Check the way to a directory, and return its path and, if it exists, the directory."""
     top = os.lstat("/")
     way = [_Directory(Path("/"), top, users=frozenset((0, os.geteuid(), top.st_uid)), groups=frozenset((0,)))]
-    names, links = list(path.absolute().parts), 0
+    names = list(path.absolute().parts)
+    links = 0
     while names:
         name = names.pop(0)
         if name.startswith("/"):
@@ -121,7 +122,8 @@ def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple
         if name == "..":
             way = way[:-1] or way
             continue
-        parent, entry = way[-1], way[-1].path / name
+        parent = way[-1]
+        entry = way[-1].path / name
         is_shared = _is_writable_by_strangers(parent, exclusive=exclusive)
         if is_shared and not parent.is_sticky:
             raise _writable_by_strangers(parent)
@@ -168,7 +170,8 @@ def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared:
 
 
 def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool:
-    mode, group = directory.status.st_mode, directory.status.st_gid
+    mode = directory.status.st_mode
+    group = directory.status.st_gid
     if directory.is_on_open_volume and not directory.is_sticky:
         return False
     if mode & stat.S_IWOTH:

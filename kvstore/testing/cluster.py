@@ -42,7 +42,8 @@ class TestCluster(Cluster):
     __test__ = False  # for pytest, which would collect the class because of its name
 
     def __init__(self, data_dir: Path | None = None, *, nodes: int = 3, secure: bool = False, **settings: Any) -> None:
-        self._is_temporary, self._is_new = data_dir is None, True
+        self._is_temporary = data_dir is None
+        self._is_new = True
         data_dir = data_dir or Path(tempfile.gettempdir(), f"kv-cluster-{secrets.token_hex(8)}")
         super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
         self._common_settings = {"election_timeout_ms": 5000} | settings
@@ -78,7 +79,8 @@ class TestCluster(Cluster):
                 cleanup.callback(shutil.rmtree, self.data_dir, ignore_errors=True)
             self._launch(cleanup)
             self.wait_settled()
-            self._cleanup, self._is_new = cleanup.pop_all(), False
+            self._cleanup = cleanup.pop_all()
+            self._is_new = False
 
     def __enter__(self) -> Self:
         self.start()

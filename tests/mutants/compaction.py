@@ -71,7 +71,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "deletes scattered rows as fast as adjacent ones",
-        Edit(GarbageCollector._collect, "0, 0, self._writes", "0, 0, type(self._writes)()"),
+        Edit(GarbageCollector._collect, "writes = self._writes", "writes = type(self._writes)()"),
         test="tests/server/test_history.py::test_garbage_collection_yields_to_writes_on_slow_volumes",
     ),
 )

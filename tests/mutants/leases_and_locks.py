@@ -104,8 +104,8 @@ MUTANTS: Final = (
         "restarts all leases on election",
         Edit(
             LeaseClock.advance,
-            "self.round, self.acceptor_id, self.other_ballots_end =",
-            "self.now_ms = 0; self.round, self.acceptor_id, self.other_ballots_end =",
+            "self.other_ballots_end =",
+            "self.now_ms = 0; self.other_ballots_end =",
         ),
         test="tests/sim/test_leases_and_locks.py::test_lease_ends_on_time_although_leaders_keep_crashing[False]",
     ),

@@ -349,9 +349,11 @@ class _Waiter:
         self.error: BaseException | None = None
         self.lock: Any
         if uses_gevent():
-            self.lock, self.wakes_next = _GreenletLock(), False
+            self.lock = _GreenletLock()
+            self.wakes_next = False
         else:
-            self.lock, self.wakes_next = _new_lock(), wakes_next
+            self.lock = _new_lock()
+            self.wakes_next = wakes_next
             self.lock.acquire()
 
     def wait(self) -> None:

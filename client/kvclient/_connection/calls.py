@@ -149,7 +149,8 @@ def status(endpoint: str) -> Call[EndpointStatus]:
             revision=response.header.revision,
         )
 
-    method, request = PATHS["Maintenance/Status"], rpc.StatusRequest(with_release=True)
+    method = PATHS["Maintenance/Status"]
+    request = rpc.StatusRequest(with_release=True)
     return Call(method, request, rpc.StatusResponse, parse, is_read=True, needs_leader=False)
 
 
@@ -166,7 +167,8 @@ def members(*, serializable: bool = False, with_details: bool = True) -> Call[tu
 
 def parse_member(member: rpc.Member) -> Member:
     """Convert a protobuf member to a `Member`. The optional `details` field is a kvstore extension."""
-    details, role = member.details, "learner" if member.isLearner else "voter"
+    details = member.details
+    role = "learner" if member.isLearner else "voter"
     if member.HasField("details") and details.role in rpc.MemberDetails.Role.values():
         role = rpc.MemberDetails.Role.Name(details.role).lower()
     return Member(

@@ -122,7 +122,8 @@ class ClientContext:
         if not advertised:
             return
         preferred = self.endpoints[self.preferred_endpoint_index % len(self.endpoints)]
-        departed, self._advertised = self._advertised.difference(advertised), set(advertised)
+        departed = self._advertised.difference(advertised)
+        self._advertised = set(advertised)
         self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
         self.preferred_endpoint_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
 

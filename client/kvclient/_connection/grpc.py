@@ -64,8 +64,15 @@ _FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes),
 _FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
 _TYPE_OFFSET: Final = 3  # within the frame header
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
-_DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8  # frame types
-_END_STREAM, _PADDED = 1, 8  # flags of a DATA frame
+# Frame types.
+_DATA = 0
+_SETTINGS = 4
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
+# Flags of a DATA frame.
+_END_STREAM = 1
+_PADDED = 8
+
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
@@ -151,7 +158,8 @@ class Stream:
         try:
             with self:
                 self.send(request, is_last=True)
-                response, status = await self.read(), await self.read()
+                response = await self.read()
+                status = await self.read()
         finally:
             timer.cancel()
         if isinstance(status, Failure):
@@ -181,8 +189,10 @@ class Stream:
             self._message_body.write(data[body_start:end])
             if end > len(data):  # the header or the body continues in the next frame
                 break
-            start, message = end, self._message_body.getvalue()
-            self._message_header, self._message_body = b"", io.BytesIO()
+            start = end
+            message = self._message_body.getvalue()
+            self._message_header = b""
+            self._message_body = io.BytesIO()
             self.advanced_at = self._connection.loop.time() if end < len(data) else -math.inf
             if self.on_message is not None:
                 self.on_message(message)
@@ -195,7 +205,8 @@ class Stream:
 
     def on_headers(self, headers: dict[bytes, bytes], *, is_last: bool) -> None:
         """End the RPC if the response's headers or trailers contain its status."""
-        status, http_status = headers.get(b"grpc-status"), headers.get(b":status", b"200")
+        status = headers.get(b"grpc-status")
+        http_status = headers.get(b":status", b"200")
         if status is None:
             if http_status != b"200":
                 message = f"HTTP status {http_status.decode(errors='replace')} instead of a gRPC response"
@@ -215,7 +226,8 @@ class Stream:
             self._window_used_bytes = 0
 
     def _end(self, failure: Failure | None, *, reset: bool) -> None:
-        self._has_ended, self._failure = True, failure
+        self._has_ended = True
+        self._failure = failure
         if not self._connection.loop.is_closed():
             self._connection.remove(self, reset=reset)
             self._wake_reader()
@@ -271,7 +283,9 @@ class Connection(asyncio.BufferedProtocol):
         self._window_used_bytes = 0
         self._handshake_duration_s = 0.0
         self._is_socket_full = False
-        self._marks_sent, self._marks_acknowledged = 2, 0  # the SETTINGS frames of the preface count too
+        # The two SETTINGS frames of the preface count as marks.
+        self._marks_sent = 2
+        self._marks_acknowledged = 0
         self._bytes_since_mark = 0
         # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
@@ -446,7 +460,8 @@ class Connection(asyncio.BufferedProtocol):
 
     def send(self, stream: Stream) -> None:
         """Send as much of a stream's request as flow control and the socket allow."""
-        h2, unsent = self._h2, stream.unsent
+        h2 = self._h2
+        unsent = stream.unsent
         if (h2_stream := h2.streams.get(stream.id)) is None or h2_stream.closed:
             return  # the server has ended the stream, and that event is about to be handled
         while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
@@ -514,7 +529,9 @@ class Connection(asyncio.BufferedProtocol):
         return self._read_buffer[self._unparsed_bytes :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._silent_s, self._probe_timeout_at_s, self._bytes_sent_since_receive = 0.0, None, 0
+        self._silent_s = 0.0
+        self._probe_timeout_at_s = None
+        self._bytes_sent_since_receive = 0
         received = self._read_buffer[: self._unparsed_bytes + nbytes]
         if not self.handshake.done() and len(received) > _TYPE_OFFSET and received[_TYPE_OFFSET] != _SETTINGS:
             self.close(*_explain_bad_preface(bytes(received), uses_tls=self._tls is not None))

@@ -84,7 +84,10 @@ class ConnectionManager:
         inherited = (self._pool, self._pipeline, self._tasks, self._waits)
         if self._pool is not None:
             self._pool.is_closed = True
-        self._pool, self._pipeline, self._tasks, self._waits = None, None, set(), {}
+        self._pool = None
+        self._pipeline = None
+        self._tasks = set()
+        self._waits = {}
         self.contended_keys = {}
         self.context.cluster.id_change_listeners.clear()
         self.context.rng.seed()  # otherwise all children would retry at the same moments
@@ -149,7 +152,8 @@ class ConnectionManager:
         pipeline = self.pipeline()
         if pipeline is not None and self.can_pipeline(call):
             loop = pipeline.loop
-            call.deadline, call.future = loop.time() + timeout_s, loop.create_future()
+            call.deadline = loop.time() + timeout_s
+            call.future = loop.create_future()
             pipeline.submit(call)
             try:
                 return await call.future
@@ -197,12 +201,14 @@ class ConnectionManager:
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         request = Request.READ if call.is_read else Request.IDEMPOTENT_WRITE if is_idempotent else Request.WRITE
         deadline = monotonic() + self.context.timeout_or_default(timeout_s)
-        failover, hedge = self.context.new_failover(), _Hedge(self.context.stall_timeout_s)
+        failover = self.context.new_failover()
+        hedge = _Hedge(self.context.stall_timeout_s)
         may_repeat = request is not Request.WRITE
         send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=may_repeat)
         try:
             while True:
-                endpoint, left_s = failover.endpoint, remaining_s(deadline, monotonic())
+                endpoint = failover.endpoint
+                left_s = remaining_s(deadline, monotonic())
                 if hedge.running or (may_repeat and len(self.context.endpoints) > 1):
                     attempt = send(endpoint, left_s, on_open=hedge.streams.append)
                     response, endpoint = await hedge.race(attempt, endpoint, left_s / failover.untried_count)
@@ -238,10 +244,12 @@ class ConnectionManager:
         """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
         deadline = monotonic() + self.context.timeout_or_default(timeout_s)
         request = cast("TxnRequest", call.request)
-        success, failure = calls.grants(request.success), calls.grants(request.failure)
+        success = calls.grants(request.success)
+        failure = calls.grants(request.failure)
         txn = calls.without_grants_and_counts(request)
         plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
-        leases, unused = success | failure, set[int]()
+        leases = success | failure
+        unused = set[int]()
         try:
             for grant in leases.values():
                 left_s = remaining_s(deadline, monotonic())
@@ -296,7 +304,8 @@ class ConnectionManager:
             metadata += (("kvstore-error-details", "true"),)
         if cluster_id:
             metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
-        pool, deadline = self.pool(), monotonic() + timeout_s
+        pool = self.pool()
+        deadline = monotonic() + timeout_s
         stream = await pool.open(
             endpoint,
             call.method,
@@ -342,7 +351,8 @@ class ConnectionManager:
         """Let `close` cancel the block while it can still clean up on the server. It then raises `ClientClosed`."""
         if self._is_closing:
             raise ClientClosed
-        task, ended = asyncio.current_task(), self.pool().loop.create_future()
+        task = asyncio.current_task()
+        ended = self.pool().loop.create_future()
 
         def interrupt() -> None:
             if task is not None and not task.cancelling():  # a second cancellation would interrupt the cleanup

@@ -119,6 +119,7 @@ class AsyncCluster:
         return await self._connections.run_unary(call, timeout)
 
     async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
-        method, (_, response_class) = PATHS[f"Cluster/{name}"], message_classes(f"Cluster/{name}")
+        method = PATHS[f"Cluster/{name}"]
+        (_, response_class) = message_classes(f"Cluster/{name}")
         call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)

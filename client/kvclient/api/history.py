@@ -154,7 +154,8 @@ class History(Generic[V]):
         """Return each event's Unix time in milliseconds, which is 0 if unknown, and its author."""
         stamps: list[tuple[int, str]] = []
         while len(stamps) < len(events):
-            request, size_bytes = StampListRequest(), 0
+            request = StampListRequest()
+            size_bytes = 0
             for event in events[len(stamps) : len(stamps) + _STAMPS_PER_REQUEST]:
                 size_bytes += len(key := self._namespace + event.key)
                 if request.changes and size_bytes > _STAMP_KEY_BYTES:
@@ -235,7 +236,8 @@ class History(Generic[V]):
         """Return about one page of events, ending between two revisions, and the first revision of the next page."""
         cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
         events: list[Event[bytes]] = []
-        size_bytes, deadline = 0, monotonic() + self._timeout_s
+        size_bytes = 0
+        deadline = monotonic() + self._timeout_s
         async with AsyncWatch[bytes](self._connections, cursor, timeout_s=self._timeout_s) as watch:
             while watch.revision < last_revision:
                 if (event := watch.next_nowait() or await watch.next(timeout=_PROGRESS_POLL_S)) is not None:
@@ -290,7 +292,8 @@ class History(Generic[V]):
         # The change is the last put or a later delete, unless that put wrote the same value again.
         for start in sorted({max(last_put - 1, oldest), oldest}, reverse=True):
             to_restore = {item.key async for item in self._compare(base, _State(start, start)) if _is_restored(item)}
-            last_change, next_revision = 0, start + 1
+            last_change = 0
+            next_revision = start + 1
             while next_revision <= base:
                 events, next_revision = await self._replay(next_revision, base)
                 for event in events:
@@ -311,8 +314,10 @@ class History(Generic[V]):
         state = await self._locate(moment)
         if state.revision == state.read_revision:
             return state
-        created_keys, lost_keys = [], []
-        has_values, last_put = False, 0
+        created_keys = []
+        lost_keys = []
+        has_values = False
+        last_put = 0
         async for kv in self._scan(state):
             if kv.mod_revision <= state.revision:
                 has_values = True
@@ -352,7 +357,8 @@ class History(Generic[V]):
         try:
             await self._reader.probe(self._keys.key, revision)
         except (Compacted, FutureRevision) as error:
-            span, is_future = await self._span(), isinstance(error, FutureRevision)
+            span = await self._span()
+            is_future = isinstance(error, FutureRevision)
             raise _unavailable(f"revision {revision}", span, is_future=is_future, endpoint=error.endpoint) from None
 
     async def _span(self) -> RevisionAtResponse:
@@ -366,7 +372,9 @@ class History(Generic[V]):
 
     async def _oldest_revision(self, current: int) -> int:
         """Find the compacted revision by bisection, because etcd's API reports it only to a watch that fails."""
-        low, high, guess = 1, current, 1
+        low = 1
+        high = current
+        guess = 1
         while low < high:
             try:
                 await self._reader.probe(self._keys.key, guess)
@@ -395,7 +403,8 @@ def _describe(moment: Moment) -> str:
         return f"revision {time}"
     if isinstance(time, datetime):
         return format_time(time)
-    text, rest = "", abs(time)
+    text = ""
+    rest = abs(time)
     for unit in ("d", "h", "m", "s", "ms"):
         count, rest = divmod(rest, timedelta(seconds=_UNITS_S[unit]))
         text += f"{count}{unit}" if count else ""

@@ -186,7 +186,8 @@ class KeepAlive:
 
     async def start(self, timeout_s: float, grant: Call[Any] | None = None) -> Any:
         """Grant the lease and start renewing it. Return the result of `grant`, an idempotent call that grants it."""
-        deadline, result = clock() + timeout_s, None
+        deadline = clock() + timeout_s
+        result = None
         while True:
             requested_at = clock()
             left_s = remaining_s(deadline, requested_at)
@@ -203,7 +204,8 @@ class KeepAlive:
             if clock() < requested_at + self.ttl_s / 2:  # the rest is enough for an equally slow renewal
                 break
             # The grant was slow, so little or none of the TTL is certain to be left.
-            requested_at, call = clock(), keep_alive_call(self.lease_id)
+            requested_at = clock()
+            call = keep_alive_call(self.lease_id)
             ttl_s = await self._connections.run_unary(call, remaining_s(deadline, requested_at))
             self._deadline.reset(ttl_s, requested_at=requested_at)
             if self.is_held:
@@ -218,7 +220,8 @@ class KeepAlive:
 
     def follow(self, key: bytes, *, create_revision: int = 0) -> None:
         """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision."""
-        self.key, self._create_revision = key, create_revision
+        self.key = key
+        self._create_revision = create_revision
 
     def lose_key(self) -> None:
         """Give up the lease because its key is gone. It is no longer renewed, and `stop` revokes it."""
@@ -483,8 +486,12 @@ class AsyncLeaseHolder:
     def _reset_if_forked(self) -> None:
         """Let a forked child acquire the resource like any other process."""
         if self._pid != os.getpid():
-            self._pid, self._mutex, self._blocks = os.getpid(), asyncio.Lock(), []
-            self._keep_alive, self._owner, self._is_acquired = None, None, False
+            self._pid = os.getpid()
+            self._mutex = asyncio.Lock()
+            self._blocks = []
+            self._keep_alive = None
+            self._owner = None
+            self._is_acquired = False
 
     async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
         """Revoke the lease of a failed acquisition. Wait only briefly after an interrupt, or until `deadline`."""
@@ -507,7 +514,8 @@ class AsyncLeaseHolder:
         """End the present acquisition, or the attempt at one."""
         for block in self._blocks.copy():
             if not block.is_released:
-                block.loss, block.is_released = self.loss_error(), True
+                block.loss = self.loss_error()
+                block.is_released = True
         self._is_acquired = False
         await self._require_keep_alive().stop(self._timeout_s)
 

@@ -69,7 +69,8 @@ class _TrailingDigest:
 
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
     """Download a snapshot from the first endpoint that can provide one, and return its size."""
-    failover, deadline = connections.context.new_failover(), monotonic() + connections.context.timeout_s
+    failover = connections.context.new_failover()
+    deadline = monotonic() + connections.context.timeout_s
     while isinstance(result := await _download_from(connections, failover.endpoint, file, progress), Failure):
         if failover.untried_count > 1:  # each endpoint is tried once, whatever the time and the others' answers
             failover.on_failure(result, Request.STREAM)
@@ -83,7 +84,8 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
 async def _download_from(
     connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
 ) -> int | Failure:
-    size, digest = 0, _TrailingDigest()
+    size = 0
+    digest = _TrailingDigest()
     pool = connections.pool()
     # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
     # download would then have to start over.
@@ -186,7 +188,8 @@ class AsyncMaintenance:
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
-                call, left_s = _hash_kv_call(endpoint, last), remaining_s(deadline, monotonic())
+                call = _hash_kv_call(endpoint, last)
+                left_s = remaining_s(deadline, monotonic())
                 result = await self._connections.call_endpoint(call, endpoint, left_s)
                 if not isinstance(result, Failure):
                     return result
@@ -203,7 +206,8 @@ class AsyncMaintenance:
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
         """
-        method, request = PATHS["Callers/CallerList"], CallerListRequest()
+        method = PATHS["Callers/CallerList"]
+        request = CallerListRequest()
         call = Call(method, request, CallerListResponse, lambda response: response, is_read=True, needs_leader=False)
         timeout_s = self._connections.context.timeout_or_default(timeout)
 
@@ -229,7 +233,8 @@ class AsyncMaintenance:
         def parse(response: UsageResponse) -> tuple[PrefixUsage, ...]:
             return tuple(PrefixUsage(u.prefix, u.keys, u.live_bytes, u.history_bytes) for u in response.prefixes)
 
-        method, request = PATHS["History/Usage"], UsageRequest(prefix=to_bytes(prefix))
+        method = PATHS["History/Usage"]
+        request = UsageRequest(prefix=to_bytes(prefix))
         return await self._connections.run_unary(Call(method, request, UsageResponse, parse, is_read=True), timeout)
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
@@ -259,7 +264,8 @@ class AsyncMaintenance:
         Args:
             timeout: Time limit per endpoint in seconds.
         """
-        method, request = PATHS["Maintenance/Defragment"], rpc.DefragmentRequest()
+        method = PATHS["Maintenance/Defragment"]
+        request = rpc.DefragmentRequest()
         call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
         for endpoint in tuple(self._connections.context.endpoints):
             await self._call_endpoint(call, endpoint, self._connections.context.timeout_or_default(timeout))
@@ -295,12 +301,14 @@ class AsyncMaintenance:
         Args:
             first_slot: The position of the page's first value.
         """
-        method, request = PATHS["Log/LogRead"], LogReadRequest(first_slot=first_slot)
+        method = PATHS["Log/LogRead"]
+        request = LogReadRequest(first_slot=first_slot)
         call: Call[LogReadResponse] = Call(method, request, LogReadResponse, lambda page: page, is_read=True)
         page = await self._connections.run_unary(call, timeout)
         if not page.is_truncated:
             return page
-        context, nodes = self._connections.context, await self._connections.run_unary(members(), timeout)
+        context = self._connections.context
+        nodes = await self._connections.run_unary(members(), timeout)
         advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
         for endpoint in dict.fromkeys([*context.endpoints, *advertised]):
             other = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))

@@ -114,7 +114,8 @@ def is_leased(item: Difference[bytes]) -> bool:
 
 async def pair_up(olds: AsyncIterator[KeyValue], news: AsyncIterator[KeyValue]) -> Pairs:
     """Merge two states that are sorted by key, without holding either in memory."""
-    old, new = await anext(olds, None), await anext(news, None)
+    old = await anext(olds, None)
+    new = await anext(news, None)
     while old or new:
         key = min(kv.key for kv in (old, new) if kv)
         before, after = (kv if kv and kv.key == key else None for kv in (old, new))
@@ -134,7 +135,8 @@ def split_into_steps(items: Iterable[T], key_and_value: Callable[[T], tuple[byte
         item_bytes = 2 * len(key) + len(value)  # the key is also compared
         if step and (len(step) == _STEP_KEYS or step_bytes + item_bytes > _STEP_BYTES):
             yield step
-            step, step_bytes = [], 0
+            step = []
+            step_bytes = 0
         step.append(item)
         step_bytes += item_bytes
     if step:
@@ -171,7 +173,8 @@ class KeyReader:
                 if self.namespace + kv.key in wanted:
                     yield kv
             return
-        start, count = 0, calls.TXN_OPERATIONS_MAX
+        start = 0
+        count = calls.TXN_OPERATIONS_MAX
         while start < len(keys):
             call = calls.get_many(keys[start : start + count], revision=revision, serializable=False)
             try:
@@ -236,7 +239,8 @@ class Planner:
 
     async def _plan(self, revision: int) -> tuple[Plan, list[rpc.Compare]]:
         """Return the plan at a revision, and comparisons that notice changes of the keys that it does not write."""
-        writes, leased_keys = [], []
+        writes = []
+        leased_keys = []
         guards: list[rpc.Compare] = []
         has_leases = False
         async for item in self._compare(revision):
@@ -344,9 +348,11 @@ class Planner:
 
     def _too_large(self, writes: Sequence[Difference[bytes]], reason: str) -> PlanTooLarge:
         if len(writes) == 1:
-            what, remedy = f"'{to_printable(writes[0].key)}'", "raise the servers' --max-request-bytes"
+            what = f"'{to_printable(writes[0].key)}'"
+            remedy = "raise the servers' --max-request-bytes"
         else:
-            what, remedy = f"{len(writes)} keys", "allow several with --in-steps, or in Python with atomic=False"
+            what = f"{len(writes)} keys"
+            remedy = "allow several with --in-steps, or in Python with atomic=False"
         message = f"the change of {what} does not fit in one transaction ({reason}); {remedy}"
         return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._endpoint)
 

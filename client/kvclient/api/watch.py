@@ -281,7 +281,8 @@ class _WatchTask:
                     cursor.next_revision = await cursor.look_up_start() + 1
                 cursor.cluster_id = self._connections.context.cluster.id
             while True:
-                endpoint, started_at = self._failover.endpoint, loop.time()
+                endpoint = self._failover.endpoint
+                started_at = loop.time()
                 failure = await self._read_stream(endpoint)
                 if loop.time() - started_at > _STABLE_STREAM_S:
                     self._failover.on_connected(endpoint)
@@ -311,7 +312,8 @@ class _WatchTask:
         return duration_s if self._cursor.is_created else min(duration_s, left_s)
 
     async def _read_stream(self, endpoint: str) -> Failure:
-        pool, timeout_s = self._connections.pool(), self._cap_to_create_deadline(math.inf)
+        pool = self._connections.pool()
+        timeout_s = self._cap_to_create_deadline(math.inf)
         stream = await pool.open(endpoint, _WATCH_METHOD, REQUIRE_LEADER, is_safe_to_retry=True, timeout_s=timeout_s)
         if isinstance(stream, Failure):
             return stream
@@ -343,7 +345,8 @@ class _WatchTask:
             if isinstance(events, Failure):
                 return events
             if response.created:
-                self._stream, self._server_version = (stream, endpoint), None
+                self._stream = (stream, endpoint)
+                self._server_version = None
                 self._created_revision = self._cursor.next_revision - 1
                 self._state_changed.set()
             else:
@@ -433,7 +436,8 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
                 "the watch was not started, and would miss the changes made since watch() was called; write "
                 "`async with client.watch(...)` or `await client.watch(...)`"
             )
-        wait_s, event = to_wait_s(timeout), self.next_nowait()
+        wait_s = to_wait_s(timeout)
+        event = self.next_nowait()
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 while event is None and not self._is_closed:

@@ -775,7 +775,9 @@ class Namespace(Client[V]):
     """
 
     def __init__(self, inner: AsyncClient[V], run: Runner) -> None:
-        self._inner, self._run, self.prefix = inner, run, inner.prefix
+        self._inner = inner
+        self._run = run
+        self.prefix = inner.prefix
 
     def close(self) -> None:
         """Do nothing: the connections belong to the client."""

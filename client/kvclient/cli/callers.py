@@ -32,7 +32,8 @@ def callers(settings: Settings, *, sort: str, seconds: float) -> None:
       kv-client -o json callers --sort memory
     """
     maintenance = settings.connect().maintenance
-    before, started_at = maintenance.callers(), time.monotonic()
+    before = maintenance.callers()
+    started_at = time.monotonic()
     time.sleep(seconds)
     after = maintenance.callers()
     elapsed_s = time.monotonic() - started_at
@@ -44,9 +45,11 @@ def callers(settings: Settings, *, sort: str, seconds: float) -> None:
 def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, sort: str) -> dict[str, Any]:
     if (error := after.error or before.error) is not None:
         return {"endpoint": after.endpoint, "error": str(error)}
-    earlier, rows = {(usage.kind, usage.name): usage for usage in before.callers}, []
+    earlier = {(usage.kind, usage.name): usage for usage in before.callers}
+    rows = []
     for usage in after.callers:
-        row, old = asdict(usage), earlier.get((usage.kind, usage.name))
+        row = asdict(usage)
+        old = earlier.get((usage.kind, usage.name))
         for share, total in (("time_share", "used_s"), ("wait_share", "waited_s")):
             row[share] = max(0.0, row[total] - getattr(old, total, 0)) / elapsed_s
         rows.append(row)

@@ -76,6 +76,7 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
         command(*arguments, credentials=credentials, **options)
 
     for name, help_text in reversed(_OPTIONS.items()):
-        flag, metavar = f"--{name.replace('_', '-')}", "NAME" if name == "user" else "FILE"
+        flag = f"--{name.replace('_', '-')}"
+        metavar = "NAME" if name == "user" else "FILE"
         click.option(flag, envvar=f"KV_{name.upper()}", show_envvar=True, metavar=metavar, help=help_text)(wrapper)
     return wrapper

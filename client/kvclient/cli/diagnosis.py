@@ -31,7 +31,8 @@ def describe_missing_quorum(members: Sequence[Member]) -> str | None:
     """Name the voters that the responding node lacks for a quorum, as the console does. None if it lacks none."""
     voters = [member for member in members if member.role in ("leader", "voter")]
     missing = [member for member in voters if not member.release]  # only a connected member's release is known
-    reachable, quorum = len(voters) - len(missing), len(voters) // 2 + 1
+    reachable = len(voters) - len(missing)
+    quorum = len(voters) // 2 + 1
     is_etcd = not any(member.release for member in members)
     if is_etcd or reachable >= quorum:
         return None

@@ -225,7 +225,8 @@ def _import_at_once(
 
 def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool) -> None:
     """Import `count` JSON Lines with one plan for each step, so that the memory does not grow with their number."""
-    client, tally = settings.connect(), _Tally()
+    client = settings.connect()
+    tally = _Tally()
     source.seek(0)
     with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
         task = progress.add_task("import", total=count, note="")

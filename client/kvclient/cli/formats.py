@@ -85,7 +85,8 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
             continue
         try:
             document = json.loads(line.rstrip())
-            key, value = _decode_field(document, "key"), _decode_field(document, "value")
+            key = _decode_field(document, "key")
+            value = _decode_field(document, "value")
         except (ValueError, TypeError, RecursionError) as error:
             reason = _describe_json_error(error) if isinstance(error, json.JSONDecodeError) else error
             hint = "; if this is not JSON Lines, pass --format" if number == 1 else ""
@@ -139,7 +140,8 @@ def _flatten(root: _Table, prefix: bytes) -> dict[bytes, bytes]:
     for path, entry in _leaves(root, ""):
         text = entry.value if isinstance(entry.value, str) else _to_json(entry.value, path)
         try:
-            key, value = prefix + path.encode(), text.encode()
+            key = prefix + path.encode()
+            value = text.encode()
         except UnicodeEncodeError:
             raise _error(entry, path, "has half of a surrogate pair, which UTF-8 cannot hold") from None
         if not key:
@@ -369,16 +371,20 @@ def write_tree(values: Mapping[bytes, bytes], file_format: str, prefix: bytes) -
     root: dict[str, Any] = {}
     for key in sorted(values):
         try:
-            name, text = key.removeprefix(prefix).decode(), values[key].decode()
+            name = key.removeprefix(prefix).decode()
+            text = values[key].decode()
         except UnicodeDecodeError:
             problem = f"{file_format.upper()} cannot hold {preview(key)}, whose name or value is not UTF-8"
             raise FormatError(f"{problem}; use JSON Lines") from None
-        table, folder = root, prefix
+        table = root
+        folder = prefix
         for _ in range(_EXPORT_DEPTH_MAX):
             parent, slash, rest = name.partition("/")
             if not slash or folder + parent.encode() in values:  # beside a key `a`, `a/b` keeps its slash
                 break
-            table, folder, name = table.setdefault(parent, {}), folder + parent.encode() + b"/", rest
+            table = table.setdefault(parent, {})
+            folder = folder + parent.encode() + b"/"
+            name = rest
         table[name] = _to_typed(text)
     return (
         _dump_yaml(root) if file_format == "yaml" else json.dumps(root, ensure_ascii=False, indent=2) + "\n"

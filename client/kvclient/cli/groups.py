@@ -57,7 +57,8 @@ def join(
     """
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
-    members, code = settings.connect().group(name, ttl), 0
+    members = settings.connect().group(name, ttl)
+    code = 0
     with until_interrupted(), interrupt_on_termination():
         with members.join(data, member_id=member_id) as member:
             if command:

@@ -47,7 +47,8 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
             client.revision_at(since)
         except Compacted as error:
             print_error(f"warning: {error.message}; before that, only the last value of each key is retained")
-    rows, is_empty = [], True
+    rows = []
+    is_empty = True
     for event in client.history(key, prefix=prefix, since=since):
         is_empty = False
         time = event.time and format_time(event.time)

@@ -52,7 +52,9 @@ def ls(settings: Settings, folder: bytes) -> None:
 def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:
     """Yield the full names of the keys and subfolders in order. A page that ends in a subfolder skips its rest."""
     end = prefix_range(folder).range_end if folder else None
-    start, revision, limit = folder, 0, _KEYS_PER_ENTRY
+    start = folder
+    revision = 0
+    limit = _KEYS_PER_ENTRY
     while True:
         page = client.range(start, end, revision=revision, limit=limit, keys_only=True)
         parts = (kv.key.removeprefix(folder).partition(b"/") for kv in page)

@@ -129,7 +129,8 @@ def print_differences(differences: Iterable[Difference]) -> None:
     for item in differences:
         for sign, kv in (("---", item.old), ("+++", item.new)):
             click.secho(f"{sign} {to_printable(item.key)} ({_origin(kv)})", bold=True)
-        old, new = _lines(item.old), _lines(item.new)
+        old = _lines(item.old)
+        new = _lines(item.new)
         if max(len(old), len(new)) > _MATCHED_LINES_MAX:
             lines = [*(b"-" + line for line in old), *(b"+" + line for line in new)]
         else:

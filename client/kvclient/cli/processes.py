@@ -150,9 +150,11 @@ def run_while_held(
         LeaseLost: If the command was stopped because `holder` was lost.
     """
     if sys.platform == "linux":
-        run, forwarded = _run_supervised, signal.valid_signals() - _NOT_FORWARDED
+        run = _run_supervised
+        forwarded = signal.valid_signals() - _NOT_FORWARDED
     else:
-        run, forwarded = _run_directly, _TERMINATIONS | _KEYSTROKES | _signals("SIGUSR1", "SIGUSR2")
+        run = _run_directly
+        forwarded = _TERMINATIONS | _KEYSTROKES | _signals("SIGUSR1", "SIGUSR2")
     with _catching(_unless_ignored(forwarded)) as signals:
         with _reporting_failure_to_start(command):
             code = run(command, _variables(environment), _Schedule(holder), signals, on_sigterm)
@@ -213,7 +215,8 @@ def _run_supervised(
         inputs = select.poll()
         inputs.register(channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
-        sent, is_suspending = None, False
+        sent = None
+        is_suspending = False
         while True:
             if (stop_at := schedule.stop_at()) != sent:
                 sent = stop_at

@@ -180,12 +180,14 @@ def print_permissions(permissions: Sequence[Permission], output: str | None) -> 
 
 
 def _permission_json(permission: Permission) -> dict[str, str]:
-    key, end = text_field("key", permission.key), text_field("range_end", permission.range_end)
+    key = text_field("key", permission.key)
+    end = text_field("range_end", permission.range_end)
     return {"permType": permission.access.upper(), **key, **end}
 
 
 def _describe_keys(permission: Permission) -> str:
-    key, end = to_printable(permission.key), permission.range_end
+    key = to_printable(permission.key)
+    end = permission.range_end
     if not end:
         return f"key {key}"
     if end == b"\0":

@@ -47,7 +47,8 @@ class SuggestingGroup(click.Group):
 
     def _correct(self, args: list[str]) -> list[str] | None:
         name_words = 2 if " ".join(args[:2]) in _REPLACEMENTS else 1
-        name, rest = " ".join(args[:name_words]).lower(), args[name_words:]
+        name = " ".join(args[:name_words]).lower()
+        rest = args[name_words:]
         candidates = [shlex.split(text) for text in _REPLACEMENTS[name]] if name in _REPLACEMENTS else [[name]]
         known = [[*words, *rest] for words in candidates if words[0] in self.commands]
         return next(filter(self._accepts, known), known[0] if known else None)

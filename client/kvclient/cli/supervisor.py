@@ -78,7 +78,8 @@ def _descendants() -> list[tuple[int, int, int]]:
     children: dict[int, list[tuple[int, int, int]]] = {}
     for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         if status := _status(pid):
-            parent, group = int(status[1]), int(status[2])
+            parent = int(status[1])
+            group = int(status[2])
             children.setdefault(parent, []).append((pid, parent, group))
     descendants = children.pop(os.getpid(), [])
     for pid, _, _ in descendants:
@@ -128,7 +129,9 @@ class _Job:
     def forward(self, number: int, *, is_for_job: bool) -> None:
         """Pass on a signal that `kv-client` got, unless it has reached its recipient already."""
         if number == signal.SIGINT and number in self._recipients and self.exit_code is not None:
-            number, is_for_job = signal.SIGTERM, False  # a script's background jobs ignore Ctrl-C, however often
+            # A script's background jobs ignore Ctrl-C, however often it is sent.
+            number = signal.SIGTERM
+            is_for_job = False
         reached = {pid for pid, _, group in _descendants() if group == self._group} if is_for_job else set()
         self._recipients[number] = reached
         self._deliver(number)
@@ -239,7 +242,9 @@ def _follow(job: _Job, channel: int, stop_at: float) -> float | None:
 
 
 def _main() -> None:
-    channel, notice_s, blocked = int(sys.argv[1]), float(sys.argv[2]), [int(each) for each in sys.argv[3].split()]
+    channel = int(sys.argv[1])
+    notice_s = float(sys.argv[2])
+    blocked = [int(each) for each in sys.argv[3].split()]
     message = _receive(channel)
     stop_at = DEADLINE.unpack(message)[0] if message else 0.0
     if stop_at <= _now():

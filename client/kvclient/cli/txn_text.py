@@ -57,7 +57,8 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
     """Split the text into blocks of (line number, statement), joining lines that break inside quotes."""
     blocks: list[list[tuple[int, str]]] = [[]]
     pieces: list[str] = []  # the lines of the current statement
-    start_line, quote = 0, ""
+    start_line = 0
+    quote = ""
     for line_number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
         if not pieces:
             start_line = line_number
@@ -95,8 +96,10 @@ def _parse_comparison(line_number: int, line: str) -> Comparison:
     match = _COMPARISON.fullmatch(line)
     if match is None:
         raise TxnSyntaxError(f"line {line_number}: {_excerpt(line)}: {_COMPARISON_FORM}")
-    target, relation = match["target"], match["relation"]
-    (key,), (operand,) = _split_words(line_number, match["key"]), _split_words(line_number, match["operand"])
+    target = match["target"]
+    relation = match["relation"]
+    (key,) = _split_words(line_number, match["key"])
+    (operand,) = _split_words(line_number, match["operand"])
     is_numeric = target != "value"
     if is_numeric and (not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX):
         raise TxnSyntaxError(f"line {line_number}: {target} must be compared with a number, not with {operand!r}")

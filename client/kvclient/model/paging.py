@@ -43,7 +43,8 @@ class Pager:
         if not page.more:
             self._start = self._windows.pop().end
             return
-        window, last_key = self._windows[-1], page.kvs[-1].key
+        window = self._windows[-1]
+        last_key = page.kvs[-1].key
         self._start = last_key + b"\0"
         if page.count <= _GROWTH * len(page.kvs):
             return

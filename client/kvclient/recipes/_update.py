@@ -134,7 +134,8 @@ class UpdateState(Generic[V]):
             if contention.owner == self._caller:
                 return  # the function of an update that has the turn updates the same key
             await self.await_before_deadline(contention.turn.acquire())
-            self._contention, contention.owner = contention, self._caller
+            self._contention = contention
+            contention.owner = self._caller
         if self._contention.window_s > WINDOW_MIN_S:
             window_s = min(self._contention.window_s, self.remaining_s() / 4)
             await asyncio.sleep(random.uniform(0, window_s))  # noqa: S311
@@ -143,7 +144,8 @@ class UpdateState(Generic[V]):
         """Let the next update go ahead."""
         contention, self._contention = self._contention, None
         if contention is not None:
-            contention.owner, contention.used_at = None, monotonic()
+            contention.owner = None
+            contention.used_at = monotonic()
             contention.turn.release()
 
     def remaining_s(self) -> float:

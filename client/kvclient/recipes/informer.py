@@ -98,7 +98,8 @@ class Informer(Generic[V]):
 
     async def load(self, revision: int = 0) -> None:
         """List the keys at `revision`, or for 0 at the latest. The first time, all pages share one timeout."""
-        started_at, previous = clock(), self.watch
+        started_at = clock()
+        previous = self.watch
         deadline = math.inf if self.listed_revision else started_at + self.timeout_s
         scan = calls.Scan(prefix_range(self.entries.prefix), revision=revision, keys_only=False)
         kvs: list[KeyValue] = []
@@ -106,12 +107,15 @@ class Informer(Generic[V]):
         while scan.next_page_call is not None:
             timeout_s = min(self.timeout_s, remaining_s(deadline, clock()))
             page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
-            revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
+            revision = revision or page.revision
+            cluster_id = self._connections.context.cluster.id
             kvs += scan.consume_page(page)
         if self.watch is previous:  # otherwise a concurrent call was faster
             self.entries.replace(kvs)
-            self.cluster_id, self.listed_revision = cluster_id, revision
-            self.confirmed_at, self.error = started_at, None
+            self.cluster_id = cluster_id
+            self.listed_revision = revision
+            self.confirmed_at = started_at
+            self.error = None
             self.watch_after(revision)
 
     async def advance(self, *, coalesce: bool) -> bool:

@@ -229,7 +229,8 @@ class AsyncLock(AsyncLeaseHolder):
             if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
                 await self._release_after_failure(error, deadline=deadline)
             raise
-        self._create_revision, self._is_acquired = create_revision, True
+        self._create_revision = create_revision
+        self._is_acquired = True
 
     async def _release(self) -> None:
         """Revoke the lease, which deletes the key from the queue, and let the next use of this object begin."""
@@ -277,7 +278,8 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _contenders(self, kvs: Sequence[KeyValue]) -> list[KeyValue]:
         """Select the contenders. One whose key was overwritten may not know yet, and counts until its lease ends."""
-        contenders, strays = [], []
+        contenders = []
+        strays = []
         for kv in kvs:
             name = kv.key.removeprefix(self._queue.key)
             is_contender = _as_contender(self._queue, kv) is not None
@@ -394,7 +396,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         self._reminder.dismiss()
         self._connections.check_loop()
         self._reset_if_forked()
-        is_won, self._is_unclaimed = self._is_unclaimed and self._is_acquired, False
+        is_won = self._is_unclaimed and self._is_acquired
+        self._is_unclaimed = False
         if is_won:
             await self._release_and_raise_if_lost()
         else:
@@ -406,10 +409,12 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         Raises:
             LeaseLost: If this client is no longer the leader.
         """
-        key, raw = self._stored_key, encode_value(self._values, value)
+        key = self._stored_key
+        raw = encode_value(self._values, value)
         is_leader = Compare.create(key) == self.fencing_token, Compare.lease(key) == self.lease_id
         call = transaction(TransactionBuilder().when(*is_leader).then(Put(key, raw, self.lease_id)))
-        keep_alive, was_acquired = self._require_keep_alive(), self._is_acquired
+        keep_alive = self._require_keep_alive()
+        was_acquired = self._is_acquired
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
             result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
             if result.succeeded:

@@ -33,7 +33,8 @@ class MirrorSnapshot(Mapping[str, V]):
     """The unchanging contents of a `Mirror` at one `revision`."""
 
     def __init__(self, entries: Entries[bytes], revision: int, codec: Codec[V]) -> None:
-        self._good, self._errors = entries.good.copy(), entries.errors.copy()
+        self._good = entries.good.copy()
+        self._errors = entries.errors.copy()
         self._codec = codec
         self.revision = revision
 
@@ -135,9 +136,12 @@ class MirrorUpdater(Generic[V]):
 
     async def _confirm(self) -> None:
         """When the next check is due, see the watch reach the store's revision, or else have the keys listed again."""
-        informer, pause_s = self.informer, min(self._interval_s, _PROGRESS_INTERVAL_S)
+        informer = self.informer
+        pause_s = min(self._interval_s, _PROGRESS_INTERVAL_S)
         await asyncio.sleep(pause_s if informer.error else self._interval_s)
-        started_at, watch, cluster_id = clock(), informer.watch, informer.cluster_id
+        started_at = clock()
+        watch = informer.watch
+        cluster_id = informer.cluster_id
         reached = watch.revision
         # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
         call = calls.range_(single_key(prefix_range(informer.entries.prefix).key), count_only=True)
@@ -146,7 +150,8 @@ class MirrorUpdater(Generic[V]):
         advanced_at = clock()
         while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:
             if (reached := watch.revision) >= revision:
-                informer.confirmed_at, informer.error = started_at, None
+                informer.confirmed_at = started_at
+                informer.error = None
                 return
             await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
             await asyncio.sleep(pause_s)

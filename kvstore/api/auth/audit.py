@@ -121,7 +121,8 @@ class AuditLog:
     def _refilled_budget(self, event: Event, user: str) -> _Budget:
         if event == "admin":
             return _Budget(math.inf, 0.0)
-        (burst, bytes_per_s), now = _BUDGETS[event], time.monotonic()
+        (burst, bytes_per_s) = _BUDGETS[event]
+        now = time.monotonic()
         # The user of a failed login is only a claim.
         budget = self._budgets.setdefault((event, "" if event == "login_failed" else user), _Budget(burst, now))
         budget.bytes = min(burst, budget.bytes + (now - budget.updated_at) * bytes_per_s)

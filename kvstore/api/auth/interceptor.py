@@ -120,7 +120,8 @@ class AuthInterceptor(Service):
     async def _call_group(self, method: Method, requests: Sequence[Request], context: Context) -> None:
         assert method.group_handler is not None
         assert method.policy is Policy.USER
-        context.audit, context.policy = partial(self._record, method), method.policy
+        context.audit = partial(self._record, method)
+        context.policy = method.policy
         try:
             if not context.principal:  # otherwise the calls have logged in, and the pipeline authorizes each
                 await self._enforce_policy(method.policy, context)
@@ -174,7 +175,8 @@ class AuthInterceptor(Service):
         # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
-        token, context.policy = find_token(context), policy
+        token = find_token(context)
+        context.policy = policy
         try:
             self._identify(policy, token, context)
         except AccessDenied:
@@ -195,7 +197,8 @@ class AuthInterceptor(Service):
         else:
             user = auth.users.get(context.caller.common_name)
             principal = ANONYMOUS if user is None else user.id
-        context.principal, context.user = principal, "" if user is None else user.name
+        context.principal = principal
+        context.user = "" if user is None else user.name
         if not auth.is_enabled:
             return
         if user is None and (token or context.caller.common_name):

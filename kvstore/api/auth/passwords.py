@@ -80,7 +80,8 @@ class PasswordChecker:
                 return
 
     def _choose(self, logins: list[_Login]) -> _Login:
-        by_account, by_user = Counter(login.account for login in logins), Counter(login.user for login in logins)
+        by_account = Counter(login.account for login in logins)
+        by_user = Counter(login.user for login in logins)
         by_account.update({account: self._failures.get(account, 0) for account in by_account})
         return min(logins, key=lambda login: (by_account[login.account], by_user[login.user]))
 

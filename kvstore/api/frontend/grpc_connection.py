@@ -116,7 +116,8 @@ class _StreamCall(StreamWriter):
         if self._account.is_slice_over():
             await asyncio.sleep(0)
         assert self.method is not None, f"{self.headers.path} has no handler"
-        account, encoding = self._account, self.headers.encoding
+        account = self._account
+        encoding = self.headers.encoding
         if account.scheduler.is_under_pressure and must_wait_to_parse(
             self.method, self._messages[0], encoding, account
         ):
@@ -299,7 +300,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def context(self, headers: RequestHeaders) -> Context:
         """Return the context for a call."""
-        account, stopping = self.account, self._dispatcher.stopping
+        account = self.account
+        stopping = self._dispatcher.stopping
         return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
@@ -320,7 +322,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
         Applications tend to have many connections with one small call each, so those are grouped by their caller.
         """
-        dispatcher, account, caller = self._dispatcher, self.account, self.caller
+        dispatcher = self._dispatcher
+        account = self.account
+        caller = self.caller
         if (method := dispatcher.methods.get(headers.path)) is None or method.handler is None:
             return None
         is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX

@@ -33,7 +33,8 @@ class HealthService:
 
     def close(self) -> None:
         """Report NOT_SERVING permanently and end all watches, so that they do not delay shutdown."""
-        self._serving, self._closed = False, True
+        self._serving = False
+        self._closed = True
         self._notify()
 
     def methods(self) -> tuple[Method, Method]:
@@ -57,7 +58,8 @@ class HealthService:
         last_response = None
         while True:
             # Read these before yielding, so that a change or close during the send is still reported.
-            changed, closed = self._changed, self._closed
+            changed = self._changed
+            closed = self._closed
             response = self._response(request.service)
             if response != last_response:
                 yield response

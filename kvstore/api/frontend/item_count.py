@@ -47,7 +47,8 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
     """
     if len(data) <= 2 * items_max:
         return False
-    items, pending = 0, [(descriptor, data, 1, 0)]
+    items = 0
+    pending = [(descriptor, data, 1, 0)]
     while pending:
         descriptor, data, parents, depth = pending.pop()
         parts = _Splitter.FromString(data)

@@ -289,9 +289,12 @@ class Frontend:
             self.end_calls()
 
     def _route_calls(self) -> None:
-        dispatcher, reason, is_starting = self._dispatcher, self._state.refusal, self._state.is_starting
+        dispatcher = self._dispatcher
+        reason = self._state.refusal
+        is_starting = self._state.is_starting
         if reason is None:
-            dispatcher.methods, dispatcher.fallback = self._methods | self._always_served, None
+            dispatcher.methods = self._methods | self._always_served
+            dispatcher.fallback = None
         else:
             dispatcher.methods = self._always_served
             dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()

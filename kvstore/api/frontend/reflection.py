@@ -44,12 +44,14 @@ def _pool() -> DescriptorPool:
 
 def _etcd_file(package: str, original: FileDescriptor) -> FileDescriptorProto:
     file = FileDescriptorProto.FromString(original.serialized_pb)
-    file.name, file.package = _FILE_NAMES[original.name], package
+    file.name = _FILE_NAMES[original.name]
+    file.package = package
     file.dependency[:] = [_FILE_NAMES[name] for name in file.dependency]
     _rename_types(file.message_type)
     for service in file.service:
         for method in service.method:
-            method.input_type, method.output_type = _TYPE_NAMES[method.input_type], _TYPE_NAMES[method.output_type]
+            method.input_type = _TYPE_NAMES[method.input_type]
+            method.output_type = _TYPE_NAMES[method.output_type]
     return file
 
 

@@ -109,7 +109,8 @@ class CallGroup:
 
         The calls of several connections run in their caller's shared account, so that none pays for the others' time.
         """
-        context, caller = self.context, connection.account.caller
+        context = self.context
+        caller = connection.account.caller
         if self.is_full or self._is_shared or context.account is connection.account:
             return not self.is_full
         if not self._dispatcher.identify(context) or context.account.caller is not caller:
@@ -118,7 +119,8 @@ class CallGroup:
         shared = context.account.scheduler.shared_account(caller)
         if not shared.adopt(self._task):
             return False
-        context.account, context.can_build_response = shared, shared.can_build_response
+        context.account = shared
+        context.can_build_response = shared.can_build_response
         self._is_shared = True
         return True
 
@@ -132,10 +134,14 @@ class CallGroup:
         return self._task
 
     async def _run(self) -> None:
-        dispatcher, method, context, arrived = self._dispatcher, self._method, self.context, deque(self._calls)
+        dispatcher = self._dispatcher
+        method = self._method
+        context = self.context
+        arrived = deque(self._calls)
         dispatcher.open_groups.pop(self._key, None)
         dispatcher.requests_in_flight += len(arrived)
-        self._has_started, self._is_alone = True, len(arrived) == 1
+        self._has_started = True
+        self._is_alone = len(arrived) == 1
         is_admitted = self._is_shared or self._measurement is not None
         measurement = self._measurement = self._measurement or dispatcher.metrics.measure(
             method.path, context, len(arrived)
@@ -162,7 +168,8 @@ class CallGroup:
 
     async def _decode(self, arrived: deque[Call]) -> list[Call]:
         """Take and decode the calls for which there is memory, and return those that stay in the group."""
-        method, account = self._method, self.context.account
+        method = self._method
+        account = self.context.account
         # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
         plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
         calls: list[Call] = []
@@ -197,7 +204,8 @@ class CallGroup:
         connection = call.connection
         try:
             if is_plain:
-                call.message, call.size_bytes = self._method.request_class.FromString(call.data), len(call.data)
+                call.message = self._method.request_class.FromString(call.data)
+                call.size_bytes = len(call.data)
                 return True
             call.message, call.size_bytes, parsed_bytes = self._dispatcher.parse(
                 self._method, call.data, self.headers.encoding, connection.account
@@ -223,7 +231,8 @@ class CallGroup:
         self._awaited_count -= 1
         self._dispatcher.requests_in_flight -= 1
         own = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
-        own.context.principal, own.context.user = self.context.principal, self.context.user
+        own.context.principal = self.context.principal
+        own.context.user = self.context.user
         own._measurement = self._measurement.take_one(own.context)
         own.add(call)
         return True
@@ -232,7 +241,10 @@ class CallGroup:
         """Release a call, with its encoded response, its error, or None if it was cancelled."""
         del self._calls[call]
         self._dispatcher.requests_in_flight -= 1
-        call.data, call.message, call.footprint = b"", None, None  # lists of the group's calls may outlive this one
+        # Lists of the group's calls may outlive this call.
+        call.data = b""
+        call.message = None
+        call.footprint = None
         was_awaited = call.connection.finish(call, response)  # which can cancel other calls
         self._awaited_count -= was_awaited
         if isinstance(response, ApiError):
@@ -256,4 +268,5 @@ class CallGroup:
             for connection in self._unflushed:
                 connection.flush()
             self._measurement.end(self._succeeded_count)
-            self._unflushed, self._succeeded_count = {}, 0
+            self._unflushed = {}
+            self._succeeded_count = 0

@@ -71,7 +71,9 @@ class SessionReads:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _serve(self, batch: ClientBatch) -> None:
-        context, buffer, account = self.context.for_request(), self.buffer, self.context.account
+        context = self.context.for_request()
+        buffer = self.buffer
+        account = self.context.account
         context.can_build_response = lambda: not buffer.is_full_for_reads and account.can_build_response()
         context.wait_for_buffer = buffer.wait_for_read_capacity
         measurements = SessionMeasurements(self._metrics, context)
@@ -98,7 +100,8 @@ class SessionReads:
         for read in batch.reads[:]:
             if write_units(0, txn_bytes) >= PART_UNITS:
                 yield requests
-                requests, txn_bytes = [], 0
+                requests = []
+                txn_bytes = 0
             kind = read.WhichOneof("request")
             message = read.txn if kind == "txn" else read.range  # an empty read is a range without a key
             txn_bytes += message.ByteSize() if kind == "txn" else 0
@@ -115,7 +118,10 @@ class SessionReads:
 
 class _Read(Request):
     def __init__(self, reads: SessionReads, read_id: int, message: Message, measurement: Measurement) -> None:
-        self._reads, self._read_id, self.message, self._measurement = reads, read_id, message, measurement
+        self._reads = reads
+        self._read_id = read_id
+        self.message = message
+        self._measurement = measurement
 
     def answer(self, outcome: Any) -> None:
         if isinstance(outcome, ApiError):
@@ -132,7 +138,10 @@ class _Read(Request):
 
 class _Gets(Gets):
     def __init__(self, reads: SessionReads, read_ids: list[int], keys: list[bytes], measurement: Measurement) -> None:
-        self._reads, self._read_ids, self.keys, self._measurement = reads, read_ids, keys, measurement
+        self._reads = reads
+        self._read_ids = read_ids
+        self.keys = keys
+        self._measurement = measurement
 
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
         buffer = self._reads.buffer

@@ -71,7 +71,8 @@ class ResponseBuffer:
     def take(self) -> tuple[ServerBatch, list[bytes]]:
         """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""
         taken = self.batch, self._encoded_ranges
-        self.batch, self._encoded_ranges = ServerBatch(), []
+        self.batch = ServerBatch()
+        self._encoded_ranges = []
         self.read_response_bytes = self.write_response_bytes = 0
         self._reservation.set(0)
         self._drained.set()
@@ -118,7 +119,8 @@ class ResponseBuffer:
         # When the buffer is full, a large response is replaced by an error, although its write was applied. A response
         # of up to `SMALL_COMMAND_BYTES` is always kept.
         if size > SMALL_COMMAND_BYTES and self.write_response_bytes > UNSENT_WRITE_BYTES_MAX:
-            result, size = Rejection.from_error(ResponseDropped()), 0
+            result = Rejection.from_error(ResponseDropped())
+            size = 0
         self.write_response_bytes += size + _RESPONSE_OVERHEAD_BYTES
         response = self.batch.writes.add()
         response.sequence = sequence

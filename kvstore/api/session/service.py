@@ -59,7 +59,8 @@ class SessionService(SessionPipeline):
             )
         if first.open.session:
             await self._authorize_resume(first.open, context)
-            session, token = first.open.session, first.open.token
+            session = first.open.session
+            token = first.open.token
         else:
             token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
             session = await self._open_session(token, context, is_transient=first.open.is_transient)

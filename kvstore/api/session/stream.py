@@ -231,7 +231,9 @@ class SessionStream:
         self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
         self._acknowledged_below = batch.acknowledged_below
         measurements = SessionMeasurements(self._metrics, self._write_context)
-        writes, count, size_bytes = [], 0, 0
+        writes = []
+        count = 0
+        size_bytes = 0
         for entry in batch.entries[:]:
             self._check_protocol(entry, command := entry.WhichOneof("command") or "")
             if entry.sequence in self._pending:
@@ -241,10 +243,13 @@ class SessionStream:
             self._check_in_flight_limits(write.count, write.size_bytes)
             write.measurement.add(write.count)
             writes.append(self._track(write))
-            count, size_bytes = count + write.count, size_bytes + write.size_bytes
+            count = count + write.count
+            size_bytes = size_bytes + write.size_bytes
             if write_units(count, size_bytes) >= PART_UNITS:
                 await self._write(writes)
-                writes, count, size_bytes = [], 0, 0
+                writes = []
+                count = 0
+                size_bytes = 0
         await self._write(writes)
 
     async def _write(self, writes: "list[_Write]") -> None:
@@ -286,7 +291,8 @@ class SessionStream:
 
     def _check_protocol(self, entry: Entry, command: str) -> None:
         """Raise `ApiError`, which ends the stream, if no correct client would send `entry`."""
-        puts, requests = entry.put_batch, count_requests(entry)
+        puts = entry.put_batch
+        requests = count_requests(entry)
         if entry.session != self._session:
             problem = f"names session {entry.session}"
         elif command not in _COMMANDS:
@@ -304,7 +310,8 @@ class SessionStream:
         raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session} {problem}")
 
     def _start_reads(self, batch: ClientBatch) -> None:
-        read_ids, keys = len(batch.gets.read_ids), len(batch.gets.keys)
+        read_ids = len(batch.gets.read_ids)
+        keys = len(batch.gets.keys)
         if read_ids != keys:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {keys} keys but {read_ids} read ids")
         self._check_in_flight_limits(len(batch.reads) + keys)
@@ -328,9 +335,13 @@ class _Write(Request):
     ticket: Ticket | None = None  # the last of the writes that enter the window together has it
 
     def __init__(self, stream: SessionStream, entry: Entry, message: Message, measurement: Measurement) -> None:
-        self.stream, self.message, self.measurement = stream, message, measurement
+        self.stream = stream
+        self.message = message
+        self.measurement = measurement
         self.entry = self.received = entry
-        self.sequence, self.count, self.size_bytes = entry.sequence, count_requests(entry), entry.ByteSize()
+        self.sequence = entry.sequence
+        self.count = count_requests(entry)
+        self.size_bytes = entry.ByteSize()
 
     def answer(self, outcome: ApiError) -> None:
         self.stream.reject([self.sequence], outcome)

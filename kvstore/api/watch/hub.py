@@ -101,7 +101,8 @@ class Feed:
     def add(self, revision: int, encoded: bytes, revision_bytes_max: int) -> None:
         """Append an event, or drop all events if its revision grows too large. Revisions must not decrease."""
         if not self._revisions or self._revisions[-1] != revision:
-            self.newest_bytes, self.newest_revision = 0, revision
+            self.newest_bytes = 0
+            self.newest_revision = revision
         self.newest_bytes += len(encoded)
         if self.newest_bytes > revision_bytes_max:
             self.oversized_revision = revision
@@ -300,8 +301,11 @@ class WatchStream:
         """Deliver the next responses, or queue the stream again if none was completed within this step's budget."""
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
-        hub, scheduled, size = self._hub, self._scheduled_watches, 0
-        bytes_max, next_revision = self._limits.response_bytes_max, hub.revision + 1
+        hub = self._hub
+        scheduled = self._scheduled_watches
+        size = 0
+        bytes_max = self._limits.response_bytes_max
+        next_revision = hub.revision + 1
         must_wait = False
         while scheduled and size < bytes_max and hub.response_budget > 0:
             watch = scheduled.popleft()
@@ -343,7 +347,8 @@ class WatchStream:
 
     def _next_responses(self, watch: Watch) -> list[bytes]:
         """Advance a watch and return its next response, if any. The list has several items only for fragments."""
-        feed, start = watch.feed, watch.next_revision
+        feed = watch.feed
+        start = watch.next_revision
         if feed.is_polled:
             self._hub.poll(feed)
         if watch in feed.synced_watches:  # scheduled only for a progress notification
@@ -468,7 +473,8 @@ def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> li
     for event in encoded:
         if part and size + len(event) > bytes_max:
             responses.append(b"".join((prefix, fragment_flag, *part)))
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(event)
         size += len(event)
     responses.append(b"".join((prefix, *part)))
@@ -615,7 +621,8 @@ class WatchHub:
         return feed
 
     def _create_feed(self, selection: Selection, caller: object) -> Feed:
-        feed, keys = Feed(selection, start_revision=self._matched_revision + 1, creator=caller), selection.keys
+        feed = Feed(selection, start_revision=self._matched_revision + 1, creator=caller)
+        keys = selection.keys
         if not is_one_key(keys):
             ranges = self._ranges_by_caller.get(caller) or IntervalTree()
             if (own := ranges.get(keys)) is None:
@@ -692,11 +699,14 @@ class WatchHub:
             Compacted: If `revision` is no longer available.
         """
         _, end, changes = self._history.page(revision, partial.next_row)  # `end` is the next (revision, row) to read
-        encoded, store, prev_kv = partial.encoded, self.store, selection.prev_kv
+        encoded = partial.encoded
+        store = self.store
+        prev_kv = selection.prev_kv
         size = complete = 0  # complete: the number of events before `revision`
         for change in selection.filter(changes):
             if change.revision != revision:
-                revision, complete = change.revision, len(encoded)
+                revision = change.revision
+                complete = len(encoded)
                 if complete and size >= bytes_max:
                     end = (revision, 0)
                     break
@@ -760,9 +770,13 @@ class WatchHub:
 
     def _match_inbox(self) -> None:
         """Add events to the matching feeds, and wake their watches if the step ends between two revisions."""
-        inbox, containing, store = self._inbox, self._feeds.containing, self.store
-        feeds_to_wake, matches_max = self._feeds_to_wake, self.limits.step_matches_max
-        matches, revision = 0, self._matched_revision
+        inbox = self._inbox
+        containing = self._feeds.containing
+        store = self.store
+        feeds_to_wake = self._feeds_to_wake
+        matches_max = self.limits.step_matches_max
+        matches = 0
+        revision = self._matched_revision
         is_mid_revision = revision != self.revision
         while inbox and matches < 2 * matches_max:  # a step may overrun its limit to finish a revision
             change = inbox[0]
@@ -792,7 +806,8 @@ class WatchHub:
             self._watches_to_schedule += feed.wake(revision=first)
         if revision != self.revision:
             self._wake_polled()
-        self.revision, self._feeds_to_wake = revision, {}
+        self.revision = revision
+        self._feeds_to_wake = {}
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
         # Drop compacted events sooner than others, but not at once, which would cancel watches that lag only slightly.
         has_compacted_events = self._recent_start <= store.compacted_revision

@@ -163,7 +163,8 @@ class _WatchCall:
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """Process requests until the client half-closes or the server stops."""
-        stream, account = self.stream, self.context.account
+        stream = self.stream
+        account = self.context.account
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":

@@ -183,7 +183,8 @@ class Calls:
             and len(messages) == 1
             and not stream.reader.incomplete_bytes
         ):
-            stream.awaits_first_message, stream.half_closed = False, True
+            stream.awaits_first_message = False
+            stream.half_closed = True
             self._count_buffers(stream)  # the application counts the message from here on
             self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return

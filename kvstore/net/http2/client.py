@@ -99,12 +99,14 @@ class ClientCall:
 
     def receive(self, data: bytes) -> list[bytes]:
         """Process bytes from the socket and return the completed response messages. Invalid input ends the call."""
-        data, offset = self._unparsed + data, 0
+        data = self._unparsed + data
+        offset = 0
         messages: list[bytes] = []
         try:
             while self.end_reason is None and len(data) - offset >= frames.FRAME_HEADER_BYTES:
                 size_high, size_low, kind, flags, stream_id = frames.unpack_frame_header(data, offset)
-                begin, size = offset + frames.FRAME_HEADER_BYTES, size_high << 8 | size_low
+                begin = offset + frames.FRAME_HEADER_BYTES
+                size = size_high << 8 | size_low
                 if size > frames.FRAME_BYTES_MAX:
                     raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the server does not speak HTTP/2")
                 if begin + size > len(data):
@@ -121,7 +123,8 @@ class ClientCall:
         return messages
 
     def _frame_unsent(self) -> None:
-        unsent, frame_bytes_max = self._unsent, self._settings.frame_bytes_max
+        unsent = self._unsent
+        frame_bytes_max = self._settings.frame_bytes_max
         while (size := min(len(unsent), self._connection_window, self._stream_window, frame_bytes_max)) > 0:
             self._output += (_pack_data_header(size << 8, _STREAM_ID), unsent[:size])
             unsent = unsent[size:]

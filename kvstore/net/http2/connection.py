@@ -251,7 +251,8 @@ class ServerConnection:
 
     def _try_cached_headers(self, stream_id: int, block: bytes) -> bool:
         """Open a stream if its header block has been seen before and needs no event, and return whether it has."""
-        calls, headers = self.calls, self._header_reader.cache.get(block)
+        calls = self.calls
+        headers = self._header_reader.cache.get(block)
         if headers is None or calls.starts_early(headers):
             return False
         is_client_id = stream_id & 0x80000001 == 1  # odd, and without the reserved bit
@@ -311,7 +312,8 @@ class ServerConnection:
         """Return the buffered header block, if any, and forget it."""
         if self._partial_headers is None:
             return b""
-        block, self._partial_headers = bytes(self._partial_headers.data), None
+        block = bytes(self._partial_headers.data)
+        self._partial_headers = None
         return block
 
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:

@@ -84,7 +84,9 @@ class Sender:
         """Remove and return the output buffer."""
         if not (parts := self.parts):
             return b""
-        self.parts, self.output_data_bytes, self.copied_bytes = [], 0, 0
+        self.parts = []
+        self.output_data_bytes = 0
+        self.copied_bytes = 0
         return b"".join(parts)
 
     def write_frame(self, whole_frame: bytes) -> None:
@@ -235,7 +237,8 @@ class Sender:
 
     def _drain(self) -> list[int]:
         """Send frames round-robin while the window and the room last. Return the ids of the drained streams."""
-        ready, drained = self._awaiting_connection_window, []
+        ready = self._awaiting_connection_window
+        drained = []
         while ready and self.connection_window > 0 and self.room_bytes > 0:
             stream_id = next(iter(ready))
             stream = ready.pop(stream_id)

@@ -96,16 +96,19 @@ class MessageReader:
                 if len(self._pieces) >= _PIECES_MAX:
                     self._pieces = [b"".join(self._pieces)]
                 return messages
-            message, self._pieces = b"".join(self._pieces), []
+            message = b"".join(self._pieces)
+            self._pieces = []
             messages.append(Compressed(message) if self._is_compressed else message)
             offset = len(piece)
         elif self._prefix:
-            data, self._prefix = self._prefix + data, b""
+            data = self._prefix + data
+            self._prefix = b""
         elif int.from_bytes(data[:MESSAGE_PREFIX_BYTES]) == len(data) - MESSAGE_PREFIX_BYTES <= self._bytes_max:
             return [data[MESSAGE_PREFIX_BYTES:]]  # the usual payload: one whole message, without the compression flag
         while len(data) - offset >= MESSAGE_PREFIX_BYTES:
             begin = offset + MESSAGE_PREFIX_BYTES
-            is_compressed, size = bool(data[offset]), int.from_bytes(data[offset + 1 : begin], "big")
+            is_compressed = bool(data[offset])
+            size = int.from_bytes(data[offset + 1 : begin], "big")
             if size > self._bytes_max:
                 raise CallRejected(
                     Code.RESOURCE_EXHAUSTED,
@@ -114,7 +117,9 @@ class MessageReader:
             offset = begin + size
             if offset > len(data):
                 self._pieces.append(data[begin:])
-                self._is_compressed, self._size, self.missing_bytes = is_compressed, size, offset - len(data)
+                self._is_compressed = is_compressed
+                self._size = size
+                self.missing_bytes = offset - len(data)
                 return messages
             messages.append(Compressed(data[begin:offset]) if is_compressed else data[begin:offset])
         self._prefix = data[offset:]

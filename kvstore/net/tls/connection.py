@@ -48,7 +48,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def __init__(self, credentials: TlsCredentials) -> None:
         self._credentials = credentials
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._protocol: asyncio.Protocol | None = None
         self._info: dict[str, object] = {}
         self._first_bytes = b""
@@ -176,7 +177,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._socket.pause_reading()  # until the handshake asks for more
             self._has_input.set()
             return
-        parts, has_ended = [], False
+        parts = []
+        has_ended = False
         try:
             while self._incoming.pending and not has_ended:
                 parts.append(self._ssl.read(_RECORD_BYTES_MAX))

@@ -106,14 +106,16 @@ class TlsCredentials:
         loop = asyncio.get_running_loop()
         while True:
             self._warn()
-            loaded, warned_at = self.current, loop.time()
+            loaded = self.current
+            warned_at = loop.time()
             while self.current is loaded and loop.time() < warned_at + _WARNING_INTERVAL_S:
                 await asyncio.sleep(_RELOAD_INTERVAL_S)
                 await self.reload()
 
     async def reload(self) -> None:
         """Adopt the files on disk if they have changed and are usable. Otherwise log why they are not."""
-        revoked, failure = self._revoked, None
+        revoked = self._revoked
+        failure = None
         for load in (self._load_revocations, self._reload_certificates):  # one may fail without the other
             try:
                 await run_in_own_thread(load)  # the files may be on a mount that hangs
@@ -137,7 +139,8 @@ class TlsCredentials:
     def _reload_certificates(self) -> None:
         if (content := _read_files(self.config)) == self.current.content:
             return
-        loaded, path = _load(self.config, content), self.config.cert_file
+        loaded = _load(self.config, content)
+        path = self.config.cert_file
         if problem := self._check_replacement(loaded):
             raise TlsConfigError(f"{path}: {problem}; if this is intended, restart the node")
         if _read_files(self.config) == content:  # OpenSSL reads the files itself, so they must not have changed
@@ -164,7 +167,8 @@ class TlsCredentials:
         return next((f"{one} has been revoked" for one in chain if one.serial in self._revoked), None)
 
     def _warn(self) -> None:
-        config, own = self.config, self.current.certificate
+        config = self.config
+        own = self.current.certificate
         if problem := self._check_own_names(own):
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
         for certificate in (own, *self.current.intermediates, *self.current.authorities):
@@ -213,7 +217,8 @@ def _parse(parse: Callable[[bytes], T], content: bytes, problem: str) -> T:
 
 
 def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
-    path, ca_path = config.cert_file, config.trusted_ca_file
+    path = config.cert_file
+    ca_path = config.trusted_ca_file
     cert_pem, _, ca_pem = content
     certificate, *intermediates = _parse(parse_certificates, cert_pem, f"{path} is not a PEM certificate")
     authorities = _parse(parse_certificates, ca_pem, f"{ca_path} is not a PEM certificate") if ca_path else []
@@ -223,7 +228,8 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         raise TlsConfigError(f"{path} is not valid before {certificate.not_before}; check the clock")
     if not certificate.allows_server_auth:
         raise TlsConfigError(f"{path} is a client certificate; a node needs one with serverAuth usage")
-    server, client = _context(config, is_server=True), _context(config, is_server=False)
+    server = _context(config, is_server=True)
+    client = _context(config, is_server=False)
     trust_problem = None
     if config.verify_own_certificate:
         if problem := _check_handshake(server, client):
@@ -240,7 +246,8 @@ def _check_intermediates(files: LoadedFiles) -> str | None:
 
 def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version, context.maximum_version = config.min_version, config.max_version
+    context.minimum_version = config.min_version
+    context.maximum_version = config.max_version
     # A resumed session would skip the verification of a certificate that has since expired.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
@@ -281,7 +288,8 @@ def _openssl_ciphers(suites: Sequence[str]) -> str:
 
 def _check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> str | None:
     """Connect this node to itself in memory. Return why the handshake failed, or None if it succeeded."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     ends = (client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True))
     for end in ends * 3:  # the longest handshake has three flights in each direction
         try:

@@ -287,7 +287,8 @@ def _describe_options(settings: pb.InitialSettings) -> str:
 
 
 def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterIdentity) -> str:
-    cluster, storage_ids = identity.cluster_id.hex(), identity.storage_ids
+    cluster = identity.cluster_id.hex()
+    storage_ids = identity.storage_ids
     if node_id not in storage_ids:
         return (
             f"node {node_id} is not among the initial members {sorted(storage_ids)} of cluster {cluster}; "

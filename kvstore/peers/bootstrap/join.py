@@ -248,7 +248,8 @@ def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
 
 def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
     """Return the membership change to propose, or the reply if the request is invalid or only asks for the members."""
-    join, refusal = join_from_wire(request.join), None
+    join = join_from_wire(request.join)
+    refusal = None
     if request.cluster_id not in (b"", cluster.cluster_id):
         message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)
         refusal = Refusal(RefusalReason.WRONG_CLUSTER, message)

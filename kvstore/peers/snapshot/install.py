@@ -185,7 +185,8 @@ class SnapshotFetcher:
 
     async def _download(self, source: AcceptorId, min_applied_end: int) -> KeyIndex | None:
         """Download a snapshot and return its key index. Log a failure and return None."""
-        self._applied_end, self._min_applied_end = self._store.applied_end, min_applied_end
+        self._applied_end = self._store.applied_end
+        self._min_applied_end = min_applied_end
         peer = node_id_of(source)
         logger.log(logging.DEBUG if self._lacks_room else logging.INFO, "fetching snapshot", extra={"peer": peer})
         try:
@@ -286,12 +287,14 @@ class SnapshotFetcher:
         self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=self._is_serving)
 
     def _discard(self) -> None:
-        self._writer, self._received_bytes = None, 0
+        self._writer = None
+        self._received_bytes = 0
         self._files.discard()
 
     def _log_progress(self, *, is_complete: bool) -> None:
         assert self._summary is not None
-        now, size_bytes = asyncio.get_running_loop().time(), self._summary.size_bytes
+        now = asyncio.get_running_loop().time()
+        size_bytes = self._summary.size_bytes
         if is_complete or now >= self._next_progress_at:
             self._next_progress_at = now + _PROGRESS_INTERVAL_S
             percent = 100 if is_complete else min(100 * self._received_bytes // size_bytes, 99)

@@ -99,14 +99,17 @@ class SnapshotSender:
         Raises:
             SnapshotTransferError: If the state is corrupt or cannot be read, or the receiver was too slow.
         """
-        replica, store, transfer = self._replica, self._store, object()
+        replica = self._replica
+        store = self._store
+        transfer = object()
         while True:
             await between_iterations(self._post, lambda _now: None)
             if replica.is_quarantined:
                 raise SnapshotTransferError(_CORRUPT)
             if store.phase is not Phase.IN_SLOT:
                 break
-        end, allowance_bytes = Slot(store.applied_end), self._room_bytes() // _ROOM_DIVISOR
+        end = Slot(store.applied_end)
+        allowance_bytes = self._room_bytes() // _ROOM_DIVISOR
         size_bytes_max = store.used_pages_bytes() + allowance_bytes
         gc_timeout = _Timeout(_GC_PAUSE_S, partial(store.resume_garbage_collection, transfer))
         log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))

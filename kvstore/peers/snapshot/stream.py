@@ -161,7 +161,8 @@ def _read_frames(
         row_id_end = read_progress(frame).next_row_id
         history = _HistoryCheck(frame, row_id_end)
     yield Frame(FrameKind.TABLES, payload)
-    start, rows_max = max(summary.first_row, 1), frame_rows_max
+    start = max(summary.first_row, 1)
+    rows_max = frame_rows_max
     while start < row_id_end:
         with closing(_begin(connect)) as connection:
             payload, start, rows = _copy_history(connection, start, row_id_end, rows_max)
@@ -268,7 +269,8 @@ class FrameDecoder:
         buffer += data
         while not self.has_ended and len(buffer) >= (start := len(self._prefix) + _FRAME_HEADER.size):
             kind, length, checksum = _FRAME_HEADER.unpack_from(buffer, len(self._prefix))
-            is_first, is_summary = bool(self._prefix), kind == FrameKind.SUMMARY
+            is_first = bool(self._prefix)
+            is_summary = kind == FrameKind.SUMMARY
             if not buffer.startswith(self._prefix) or kind not in list(FrameKind) or is_first != is_summary:
                 raise InvalidSnapshot("it is not a kvstore snapshot" if is_first else f"unexpected frame {kind!r}")
             if len(buffer) < start + length:
@@ -277,7 +279,8 @@ class FrameDecoder:
             del buffer[: start + length]
             if crc32(payload) != checksum:
                 raise InvalidSnapshot(f"checksum mismatch in a frame of {length} bytes")
-            self._prefix, self.has_ended = b"", kind == FrameKind.END
+            self._prefix = b""
+            self.has_ended = kind == FrameKind.END
             yield Frame(FrameKind(kind), payload)
 
 

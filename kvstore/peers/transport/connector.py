@@ -148,7 +148,8 @@ class Connector:
         """Call etcd's `MemberList` on a client port, with the same result for a failure as `call_hello`."""
 
         def start(channel: grpc.aio.Channel) -> Any:
-            serialize, parse = rpc.MemberListRequest.SerializeToString, rpc.MemberListResponse.FromString
+            serialize = rpc.MemberListRequest.SerializeToString
+            parse = rpc.MemberListResponse.FromString
             return channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)(rpc.MemberListRequest())
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
@@ -228,7 +229,8 @@ class _Relay(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._has_received:
             # A server that refuses the connection starts with an HTTP/2 GOAWAY frame that gives the reason.
-            self._has_received, self.refusal = True, goaway_text(data)
+            self._has_received = True
+            self.refusal = goaway_text(data)
         self.other.write(data)
 
     def pause_writing(self) -> None:
@@ -266,7 +268,8 @@ def _private_socket() -> Iterator[tuple[socket.socket, str]]:
         listening = cleanup.enter_context(socket.socket(socket.AF_UNIX))
         if sys.platform == "linux":
             name = f"kvstore-{secrets.token_hex(16)}"
-            path, target = f"\0{name}", f"unix-abstract:{name}"
+            path = f"\0{name}"
+            target = f"unix-abstract:{name}"
         else:
             path = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/s"  # in an owner-only directory
             target = f"unix:{path}"

@@ -148,7 +148,8 @@ def _decode_seconds(wire: Any, name: str) -> float:
 def decode_ballot(wire: Any, name: str) -> Ballot:
     """Return the ballot in the field `name`. Raises `MalformedMessage` if it is invalid or zero."""
     ballot = getattr(wire, name)
-    ballot_round, acceptor_id = ballot.round, ballot.acceptor_id
+    ballot_round = ballot.round
+    acceptor_id = ballot.acceptor_id
     if 0 < ballot_round <= SQLITE_INTEGER_MAX and 0 < acceptor_id <= SQLITE_INTEGER_MAX:
         return Ballot(ballot_round, acceptor_id)
     raise MalformedMessage(f"{wire.DESCRIPTOR.name} has the zero ballot {_decode_ballot_or_zero(wire, name)}")
@@ -186,7 +187,8 @@ def configuration_to_wire(configuration: ClusterConfiguration) -> pb.Configurati
 
 def configuration_from_wire(wire: pb.Configuration) -> ClusterConfiguration:
     """Validate and convert a configuration. Raises `MalformedMessage`."""
-    voters, learners = tuple(wire.voters), tuple(wire.learners)
+    voters = tuple(wire.voters)
+    learners = tuple(wire.learners)
     if not voters or list(voters) != sorted(set(voters)):
         raise MalformedMessage(f"voters must be non-empty, sorted and distinct: {voters}")
     if len(set(learners)) != len(learners) or set(voters) & set(learners):

@@ -93,7 +93,8 @@ class HostMonitor:
         if self._last_heard != (leader, traffic.received):
             self._last_heard = (leader, traffic.received)
             self._silent_polls = self._unanswered = 0
-            self._sent, self._has_reported = None, False
+            self._sent = None
+            self._has_reported = False
             return
         self._silent_polls += 1
         overdue_s = self._silent_polls * self.interval_s - self._heartbeat_s

@@ -57,7 +57,8 @@ class PeerCertificateChecker:
         if self._configuration is not None:
             for node_id, _ in self._listed_addresses.items() - listed.items():
                 self._overrides.pop(node_id, None)
-        self._configuration, self._listed_addresses = configuration, listed
+        self._configuration = configuration
+        self._listed_addresses = listed
 
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
         """Check that `certificate` belongs to the node `node_id`."""

@@ -188,7 +188,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
                 stream_id, Code.UNIMPLEMENTED, f"this is a peer port, not a client port: unknown method {path}"
             )
         else:
-            self._handlers[stream_id], self._streams[stream_id] = handler, reply
+            self._handlers[stream_id] = handler
+            self._streams[stream_id] = reply
 
     def _deliver(self, stream_id: int, message: bytes) -> None:
         handler = self._handlers.get(stream_id)

@@ -265,7 +265,8 @@ class PeerLink:
 
     def send(self, encoded: Sequence[bytes]) -> None:
         """Write encoded messages to the socket, or else queue them. Never blocks, but may drop messages."""
-        stream, fits_frame = self._stream, sum(map(len, encoded)) <= _FRAME_BATCH_BYTES
+        stream = self._stream
+        fits_frame = sum(map(len, encoded)) <= _FRAME_BATCH_BYTES
         if stream is not None and fits_frame and not self.queue.size_bytes and stream.call.is_writable:
             self._send_frame(stream, encoded)
             return
@@ -386,7 +387,8 @@ class PeerLink:
         if rejection is not None:
             return self._handle_rejection(rejection)
         if reply.acceptor_id != self.peer:
-            expected, found = node_id_of(self.peer), node_id_of(AcceptorId(reply.acceptor_id))
+            expected = node_id_of(self.peer)
+            found = node_id_of(AcceptorId(reply.acceptor_id))
             return self._handle_rejection(
                 HandshakeRejection(f"{self.address} should be node {expected}, but is node {found}")
             )

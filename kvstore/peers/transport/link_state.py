@@ -61,7 +61,8 @@ class LinkState(Generic[PeerId]):
 
     def closed(self, peer: PeerId, direction: Direction, channel: Channel) -> None:
         """Record the end of a connection. Does nothing if it already counts as closed."""
-        missing, connection = self._missing[peer], (direction, channel)
+        missing = self._missing[peer]
+        connection = (direction, channel)
         if connection in _REQUIRED - missing:
             was_usable = not missing
             missing.add(connection)

@@ -247,7 +247,8 @@ class PeerListener:
             self._on_messages(stream.handshake.acceptor_id, messages)
 
     def _on_first_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
-        handshake, reply = handshake_from_wire(frame), stream.reply
+        handshake = handshake_from_wire(frame)
+        reply = stream.reply
         if frame.messages:
             raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
         if not self._accepts_cluster_calls:
@@ -305,10 +306,12 @@ def _deny_if(problem: str | None) -> None:
 def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
     """Check that a refreshed handshake keeps the peer's identity and does not lower its log sequence."""
     for field in _IMMUTABLE_HANDSHAKE_FIELDS:
-        old, new = getattr(previous, field), getattr(handshake, field)
+        old = getattr(previous, field)
+        new = getattr(handshake, field)
         if old != new:
             if isinstance(old, bytes):
-                old, new = old.hex(), new.hex()
+                old = old.hex()
+                new = new.hex()
             raise MalformedMessage(f"{field} changed from {old} to {new} within a stream")
     if handshake.log_sequence < previous.log_sequence:
         raise MalformedMessage(f"log sequence decreased from {previous.log_sequence} to {handshake.log_sequence}")

@@ -49,7 +49,8 @@ def _check_accepted(message: Accepted) -> None:
 
 
 def _check_promise(message: Promise) -> None:
-    start, end = message.page_start, message.next_page_start
+    start = message.page_start
+    end = message.next_page_start
     if end is not None and end <= start:
         raise MalformedMessage(f"Promise page from slot {start} has next_page_start {end}")
     expected = int(start)

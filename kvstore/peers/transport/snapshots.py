@@ -52,7 +52,8 @@ async def send_snapshot(
             async for piece in pieces:
                 rest = piece
                 while rest:
-                    data, rest = rest[:chunk_bytes], rest[chunk_bytes:]
+                    data = rest[:chunk_bytes]
+                    rest = rest[chunk_bytes:]
                     async with asyncio.timeout(_CHUNK_TIMEOUT_S):
                         await reply.send(pb.SnapshotChunk(data=data).SerializeToString())
                     chunk_bytes = max(chunk_bytes, 2 * len(data))

@@ -95,7 +95,8 @@ class ThriftySender:
         stand_ins = [follower for follower in self._with_clients if self._owes_no_vote(follower)]
         has_accept = False
         for envelope in messages:
-            to, message = envelope.to, envelope.message
+            to = envelope.to
+            message = envelope.message
             has_accept |= type(message) is Accept
             if not self._delayed and type(message) not in (Accept, Heartbeat):
                 selected.append(envelope)
@@ -110,7 +111,8 @@ class ThriftySender:
                 continue
             selected += queue
             if type(message) is Accept:
-                self._last_accept_at[to], self._sent_end[to] = now, (message.ballot, message.slot + 1)
+                self._last_accept_at[to] = now
+                self._sent_end[to] = (message.ballot, message.slot + 1)
             elif type(message) is Heartbeat:
                 self._last_heartbeat[to] = message
         if has_accept:

@@ -159,7 +159,8 @@ class PeerTransport:
     def connect(self, handler: PeerHandler, cluster_id: bytes, configuration: ClusterConfiguration) -> None:
         """Start dialing the other members and accepting their streams."""
         assert self._cluster_id is None, "already connected to a cluster"
-        self._handler, self._cluster_id = handler, cluster_id
+        self._handler = handler
+        self._cluster_id = cluster_id
         self._listener.mark_bootstrapped()  # enables the RPCs other than `Hello`
         self.set_members(configuration)
 
@@ -215,13 +216,15 @@ class PeerTransport:
         What does not fit is sent as the sockets drain. A message may be lost, and is dropped if its peer is unknown.
         """
         by_link: dict[PeerLink, list[bytes]] = {}
-        message, encoded = None, b""
+        message = None
+        encoded = b""
         for envelope in envelopes:
             channels = self._links.get(envelope.to)
             if channels is None or (self._message_filter and not self._allows(self._acceptor_id, envelope.to)):
                 continue
             if envelope.message is not message:  # a broadcast is encoded once
-                message, encoded = envelope.message, encode(envelope.message)
+                message = envelope.message
+                encoded = encode(envelope.message)
             link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS]
             by_link.setdefault(link, []).append(encoded)
         for link, batch in by_link.items():

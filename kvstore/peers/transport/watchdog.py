@@ -101,7 +101,8 @@ class Watchdog:
                 return f"no response for {IDLE_TIMEOUT_S} s"
             self._send_keepalive()
             if self._silent_s >= _PROBE_AFTER_S:
-                self._progressed, started_at = False, loop.time()
+                self._progressed = False
+                started_at = loop.time()
                 # `Hello` serves as a ping here. The reply is None if the call fails or exceeds `HELLO_TIMEOUT_S`.
                 probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
                 reply = await self._connector.call_hello(self.address, probe, timeout_s=HELLO_TIMEOUT_S)

@@ -70,7 +70,8 @@ class Handover:
         if now - self._handed_over_at >= _BACKOFF_RESET_TIMEOUTS * self._backoff * timeout_s:
             self._backoff = 1
         impairments = MemberState.decode(paxos.context).impairments
-        verdict, own_rank = judge(impairments), _rank(paxos.config.acceptor_id, progress)
+        verdict = judge(impairments)
+        own_rank = _rank(paxos.config.acceptor_id, progress)
         if verdict.may_lead:
             self._could_lead_at = now
         is_retiring = verdict.fitness is Fitness.RETIRING
@@ -96,14 +97,16 @@ class Handover:
         # A leader in trouble does not wait for its slots in flight. The successor's phase 1 recovers them.
         is_in_trouble = any(VERDICTS[each].fitness is not Fitness.RETIRING for each in impairments)
         paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
-        self._handed_over_at, self._backoff = now, min(2 * self._backoff, _BACKOFF_MAX)
+        self._handed_over_at = now
+        self._backoff = min(2 * self._backoff, _BACKOFF_MAX)
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
         """Return the members that answer within the configured timeout, unless they are a quorum.
 
         They would wait for the same slow link as this leader, so their priority is not worth an election across it.
         """
-        limit_s, reports = self._paxos.config.election_timeout_s, progress.reports
+        limit_s = self._paxos.config.election_timeout_s
+        reports = progress.reports
         nearby = [member for member in progress.alive if member in reports and reports[member].round_trip_s <= limit_s]
         return [] if is_joint_quorum(self._paxos, list({progress.leader, *nearby})) else nearby
 

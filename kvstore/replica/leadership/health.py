@@ -128,7 +128,9 @@ class Health:
         self._slow_syncs_s = 0.0
         self._leader_context = b""  # of the latest leader, which may be this node
         self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
-        self._awaited_end, self._awaited_since = 0, inf  # an earlier one, which this node has yet to reach
+        # An earlier announced end that this node has yet to reach, and when the wait for it began.
+        self._awaited_end = 0
+        self._awaited_since = inf
         self._is_lagging = False
         self._useful_at = -inf  # when this node last could apply, or was needed
 
@@ -152,7 +154,8 @@ class Health:
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Note a heartbeat that Paxos has handled."""
         if heartbeat.ballot == self._paxos.ballot:
-            self._leader_context, self._announced_end = heartbeat.context, heartbeat.decided_end
+            self._leader_context = heartbeat.context
+            self._announced_end = heartbeat.decided_end
 
     @property
     def is_leader_working(self) -> bool:
@@ -221,11 +224,15 @@ class Health:
         """Time how long this node takes to reach one of the leader's announcements after another."""
         paxos = self._paxos
         if paxos.decided_end >= self._announced_end or paxos.leader is None or paxos.is_leader:
-            self._is_lagging, self._awaited_end, self._awaited_since = False, 0, inf
+            self._is_lagging = False
+            self._awaited_end = 0
+            self._awaited_since = inf
             return
         is_late = now - self._awaited_since > _LAG_TIMEOUTS * self._timeout_s + 2 * paxos.round_trip_timeout_s
         if paxos.decided_end >= self._awaited_end:
-            self._is_lagging, self._awaited_end, self._awaited_since = is_late, self._announced_end, now
+            self._is_lagging = is_late
+            self._awaited_end = self._announced_end
+            self._awaited_since = now
         elif is_late:
             self._is_lagging = True
 
@@ -253,7 +260,8 @@ class Health:
         """
         if progress.waiting_since is None:
             return False
-        reports, decided_end = progress.reports, self._paxos.decided_end
+        reports = progress.reports
+        decided_end = self._paxos.decided_end
         answered = progress.replied_since(progress.waiting_since + wait_s + self._routine_wait_s())
         able = [m for m in answered if reports[m].decided_end >= decided_end and judge_report(reports[m]).votes]
         return len(able) > 1 and is_joint_quorum(self._paxos, able)  # a sole voter has nobody to hand over to

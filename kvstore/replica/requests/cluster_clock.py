@@ -62,9 +62,11 @@ class ClusterClock:
         """Write the time into a batch. Order a reset if the state's time, `latest_ms`, is far ahead of a majority."""
         origin.time_ms, upper_ms = self._read(configuration)
         if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
-            origin.time_ms, origin.resets_time = upper_ms, True
+            origin.time_ms = upper_ms
+            origin.resets_time = True
         if len(configuration.voters) == 1:
-            origin.uptime_ms, origin.boot_id = self._monotonic_ms(), self._boot_id
+            origin.uptime_ms = self._monotonic_ms()
+            origin.boot_id = self._boot_id
 
     def since_ms(self, origin: Origin) -> int:
         """Return the time since an earlier process stamped a batch as sole voter, or less if that is uncertain.
@@ -84,7 +86,9 @@ class ClusterClock:
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
         """Return the cluster's time and, if known, one that neither this clock nor those of a majority have passed."""
-        local_ms, monotonic_ms, offsets = self.local_ms(), self._monotonic_ms(), self._offsets_ms
+        local_ms = self.local_ms()
+        monotonic_ms = self._monotonic_ms()
+        offsets = self._offsets_ms
         readings = [offsets[voter] + monotonic_ms for voter in configuration.voters if voter in offsets]
         readings.append(local_ms)
         if len(readings) < (majority := configuration.quorum_size):

@@ -88,7 +88,8 @@ class Renewals:
 
     def take_messages(self, now: float) -> Iterator[RenewLeases]:
         """Dequeue all renewals."""
-        queued, self._queued = iter(self._queued), {}
+        queued = iter(self._queued)
+        self._queued = {}
         while lease_ids := tuple(islice(queued, _RENEWALS_MAX)):
             yield RenewLeases(self.sent.track(set(lease_ids), now), lease_ids)
 
@@ -177,7 +178,8 @@ class LeaseManager:
         """Drop the undecided renewals, which every node sends again after a leader change."""
         self._in_flight = None
         if not self._paxos.is_leader:
-            self._queued, self._queued_count = deque(), 0
+            self._queued = deque()
+            self._queued_count = 0
         # After a sole voter's downtime, a lease that is due has had its whole TTL, and the next run may be a short one.
         was_alone = self._stopwatch.started_ms == -inf and self._stopwatch.downtime is not None
         is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
@@ -188,7 +190,8 @@ class LeaseManager:
     @property
     def is_behind_downtime(self) -> bool:
         """Whether a sole voter has yet to end the leases that ran out while it was down."""
-        downtime, leases = self._stopwatch.downtime, self._store.leases
+        downtime = self._stopwatch.downtime
+        leases = self._store.leases
         if downtime is None:
             return False
         has_unapplied_batches = bool(self._proposals.in_flight) or self._applier.has_backlog

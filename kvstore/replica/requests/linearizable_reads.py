@@ -64,13 +64,15 @@ class LinearizableReads:
 
     def start_attempt(self, *, sent_at: float = inf) -> int:
         """Return the number of a new attempt. A leader's own have no `sent_at`, because they cannot be lost."""
-        self._latest_attempt, self.sent_at = self._next_attempt, sent_at
+        self._latest_attempt = self._next_attempt
+        self.sent_at = sent_at
         self._next_attempt += 1
         return self._latest_attempt
 
     def retry(self) -> None:
         """Stop relying on the latest attempt. Its answer still counts if it comes."""
-        self._latest_attempt, self.sent_at = 0, inf
+        self._latest_attempt = 0
+        self.sent_at = inf
 
     def track_confirmation(self, read_id: ReadId, asker: int | RemoteReader) -> None:
         """Associate a local attempt or a follower's request with the id that `Paxos.confirm_leadership` returned."""

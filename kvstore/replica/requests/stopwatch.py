@@ -55,7 +55,8 @@ class Stopwatch:
 
     def stamp(self, origin: Origin, now: float) -> None:
         """Record the elapsed time in a batch that is about to be proposed, and restart."""
-        origin.elapsed_ms, origin.decided_end = self.elapsed_ms(now), self._decided_end
+        origin.elapsed_ms = self.elapsed_ms(now)
+        origin.decided_end = self._decided_end
         self._stamped_ms += origin.elapsed_ms
         self._restart(now)
 

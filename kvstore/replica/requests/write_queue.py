@@ -109,12 +109,15 @@ class WriteQueue:
     def take(self, now: float) -> ProposedBatch | None:
         """Dequeue a batch, and count an attempt for its writes. An item that exceeds a limit gets a batch to itself."""
         self._taken_at = now
-        taken, items, size_bytes = ProposedBatch(CommandBatch(), []), self._items, 0
+        taken = ProposedBatch(CommandBatch(), [])
+        items = self._items
+        size_bytes = 0
         add_entry = taken.batch.entries.add  # `extend` would copy each entry three times, by encoding and decoding it
         while items:
             item = items.popleft()
             if item.is_wanted:
-                requests, size_bytes = taken.request_count + item.request_count, size_bytes + item.size_bytes
+                requests = taken.request_count + item.request_count
+                size_bytes = size_bytes + item.size_bytes
                 if (requests > self._requests_max or size_bytes > self._bytes_max) and taken.request_count:
                     items.appendleft(item)
                     break

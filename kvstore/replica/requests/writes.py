@@ -107,7 +107,8 @@ class WritePipeline:
         room = min(lowest + self._window - sequence, self._config.pending_requests_max - self.pending_count)
         if write.request_count > room:
             return False
-        entry.session, entry.sequence = self._session, sequence
+        entry.session = self._session
+        entry.sequence = sequence
         entry.acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
         self._next_sequence += write.request_count
         self.pending_count += write.request_count
@@ -232,7 +233,8 @@ class WritePipeline:
             return
         by_session: dict[int, list[tuple[int, Result]]] = {}
         for entry, result in zip(batch.entries[:], results, strict=True):
-            session, sequence = entry.session, entry.sequence
+            session = entry.session
+            sequence = entry.sequence
             pending = self._pending.get(session)
             if pending is None:
                 if isinstance(result, RetrySessionOpened):
@@ -276,7 +278,8 @@ class WritePipeline:
             return
         self._opening.pop(request.number).is_wanted = False
         if request.number == self._own_open_request_id:
-            self._session, self._next_sequence = session, 1
+            self._session = session
+            self._next_sequence = 1
             self._own_sessions.add(session)
             self.attach(session)
         else:
@@ -337,10 +340,13 @@ class Proposals:
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
-        origin, config = proposal.batch.origin, self._config
+        origin = proposal.batch.origin
+        config = self._config
         # These also make the batch's bytes unique, as `Paxos.propose` requires.
-        origin.acceptor_id, origin.incarnation = config.acceptor_id, config.incarnation
-        origin.start_id, origin.batch_number = config.start_id, self._next_batch_number
+        origin.acceptor_id = config.acceptor_id
+        origin.incarnation = config.incarnation
+        origin.start_id = config.start_id
+        origin.batch_number = self._next_batch_number
         self._next_batch_number += 1
         origin.round = self._paxos.ballot.round
         self.stopwatch.stamp(origin, now)

@@ -64,7 +64,8 @@ class CounterSampler:
         """Sample `counter` if due, and return the newest sample that has reached `age_s` since the last call."""
         if now < self.next_deadline:
             return None
-        old_value, interval_s = None, self._age_s / _STEPS
+        old_value = None
+        interval_s = self._age_s / _STEPS
         if not self._samples or now >= self._samples[-1][0] + interval_s:
             self._samples.append((now, counter))
         while now >= self._samples[0][0] + self._age_s:
@@ -106,7 +107,8 @@ class AutoCompactor:
 
     def poll(self, now: float, *, is_leader: bool) -> int | None:
         """Return the revision to compact now, if any. Each is returned once. A follower only keeps track of time."""
-        store, retention = self._store, self._retention
+        store = self._store
+        retention = self._retention
         compacted = max(store.compacted_revision, self._proposed_revision)
         if self._sampler is not None:
             self._expired_revision = self._sampler.poll(now, counter=store.revision) or self._expired_revision

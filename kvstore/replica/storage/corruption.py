@@ -137,7 +137,9 @@ class CorruptionCheck:
         if activations == self._activations_seen and end % CHECK_INTERVAL_SLOTS:
             return
         if activations != self._activations_seen:
-            self._activations_seen, self._alarm_slot, self._check_started = activations, end, True
+            self._activations_seen = activations
+            self._alarm_slot = end
+            self._check_started = True
             if self.recheck_at == inf and self._has_alarm:
                 self.recheck_at = -inf
         digest = StateDigest(end, self._store.state_hash)
@@ -156,7 +158,8 @@ class CorruptionCheck:
     def recheck(self, now: float) -> None:
         """Trigger another check, with exponential backoff, while this node's alarm is active. Call at `recheck_at`."""
         if not self._has_alarm:
-            self.recheck_at, self._backoff_s = inf, _RECHECK_MIN_S
+            self.recheck_at = inf
+            self._backoff_s = _RECHECK_MIN_S
             return
         if not self._check_started:
             self._write(corrupt_alarm_entry(self._acceptor_id))

@@ -25,7 +25,8 @@ class DiskAlarmProposer:
         """As leader, bring the alarm up to date."""
         if (progress := self._paxos.progress()) is None:
             return
-        configuration, verdicts = self._paxos.configurations()[0].configuration, live_verdicts(progress, now)
+        configuration = self._paxos.configurations()[0].configuration
+        verdicts = live_verdicts(progress, now)
         live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
         out_of_disk = [voter for voter in live if voter in verdicts and not verdicts[voter].has_room]
         # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
@@ -39,5 +40,6 @@ class DiskAlarmProposer:
         if member_ids != self._store.alarms.members_out_of_disk and (
             member_ids != self._submitted or now >= self._resubmit_at
         ):
-            self._submitted, self._resubmit_at = member_ids, now + self._paxos.config.election_timeout_s
+            self._submitted = member_ids
+            self._resubmit_at = now + self._paxos.config.election_timeout_s
             self._submit(Entry(disk_alarm=DiskAlarm(member_ids=member_ids)))

@@ -53,12 +53,14 @@ class GarbageCollectionScheduler:
         """
         store = self._store
         if self.must_wake:
-            self.next_deadline, self._key_change_count = now, store.key_change_count
+            self.next_deadline = now
+            self._key_change_count = store.key_change_count
         is_urgent = store.has_garbage and self._quota.is_short_of_collection()
         if now < self.next_deadline and not is_urgent:
             return False
         new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
-        self._key_change_count, self._writes.limit = store.key_change_count, self._writes_max
+        self._key_change_count = store.key_change_count
+        self._writes.limit = self._writes_max
         # Leave a new compaction to the next step: it could cover just-applied changes that watchers have yet to read.
         with store.pin(self._compacted_revision):
             rows_max = _GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else new_rows)
@@ -114,7 +116,8 @@ class DiskScheduler:
         )
         self._store = store
         self._collector = GarbageCollectionScheduler(store, quota)
-        self._commit_at, self._uncommitted_bytes = inf, 0
+        self._commit_at = inf
+        self._uncommitted_bytes = 0
         self.due_at = -inf
         self.needs_checkpoint = False
         self.checkpointing_since = inf
@@ -158,15 +161,18 @@ class DiskScheduler:
         has_collected = self._collector.run_due(now, is_leader=is_leader)
         if now >= self._commit_at:
             self._commit()
-            self._commit_at, self._uncommitted_bytes = inf, 0
+            self._commit_at = inf
+            self._uncommitted_bytes = 0
         if has_collected or self._store.is_checkpoint_due():
             self.needs_checkpoint = True
         self.due_at = min(self._collector.next_deadline, self._commit_at)
 
     def begin_checkpoint(self, now: float) -> Callable[[], None]:
         """Commit, and return the job of `StoreMaintainer.begin_checkpoint`."""
-        self.needs_checkpoint, self.checkpointing_since = False, now
-        self._commit_at, self._uncommitted_bytes = inf, 0
+        self.needs_checkpoint = False
+        self.checkpointing_since = now
+        self._commit_at = inf
+        self._uncommitted_bytes = 0
         self._commit()
         return self._store.begin_checkpoint()
 

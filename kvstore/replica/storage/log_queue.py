@@ -96,7 +96,9 @@ class LogQueue:
         needs_sync = self._has_writes
         if self._records:  # first, because the other steps may refer to these slots
             write = LogWrite(self._queued_write_id, tuple(self._records))
-            self._records, self._records_bytes, self._committed_write_id = [], 0, write.write_id
+            self._records = []
+            self._records_bytes = 0
+            self._committed_write_id = write.write_id
             self._syncing_records = write.records
             yield AppendLog(write)
         while self._reads:
@@ -114,5 +116,6 @@ class LogQueue:
 
     def on_synced(self, now: float) -> None:
         """Release the promises and votes that the sync has made durable, but not those that were queued meanwhile."""
-        self.syncing_since, self._syncing_records = inf, ()
+        self.syncing_since = inf
+        self._syncing_records = ()
         self._paxos.on_persisted(self._committed_write_id, now)

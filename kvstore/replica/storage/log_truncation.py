@@ -46,7 +46,8 @@ class LogRetention:
         slots = applied_end - self._segment_start
         if slots >= self._slots_max // _SEGMENTS or self._segment_bytes >= self._bytes_max // _SEGMENTS:
             self._segments.append(_Segment(applied_end, self._segment_bytes))
-            self._segment_start, self._segment_bytes = applied_end, 0
+            self._segment_start = applied_end
+            self._segment_bytes = 0
         while len(self._segments) > 1 and self._exceeds_limits(applied_end):
             self.first_slot, size = self._segments.popleft()
             self._bytes -= size

@@ -79,7 +79,8 @@ class Maintainer:
 
     def maintain(self, now: float) -> Iterator[Step]:
         """Fetch a snapshot, commit, checkpoint, truncate the log and delete compacted rows, each as it is due."""
-        store, scheduler = self._store, self._scheduler
+        store = self._store
+        scheduler = self._scheduler
         if self._snapshot_source is not None:
             source, self._snapshot_source = self._snapshot_source, None
             yield FetchSnapshot(source)
@@ -167,7 +168,8 @@ class Maintainer:
     def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
         """Pause or resume the timers, and let a new leader act at once: an embedded store may be open for a moment."""
         paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
-        self._has_leader, self._leadership_changed_at = change.leader is not None, now
+        self._has_leader = change.leader is not None
+        self._leadership_changed_at = now
         self._slot_sampler.resume(paused_s=paused_s)
         self.compactor.resume(paused_s=paused_s)
         self.propose_at = -inf

@@ -49,9 +49,11 @@ class Quota:
     def __init__(self, config: ReplicaConfig, store: StoreReader) -> None:
         self._config = config
         self._store = store
-        self._database_bytes, self._index_bytes = config.quota_bytes or inf, config.index_quota_bytes or inf
+        self._database_bytes = config.quota_bytes or inf
+        self._index_bytes = config.index_quota_bytes or inf
         share = _HISTORY_SHARE_MIN if config.history.yields_to_quota else inf
-        self._database_history_min, self._index_history_min = share * self._database_bytes, share * self._index_bytes
+        self._database_history_min = share * self._database_bytes
+        self._index_history_min = share * self._index_bytes
         self.history_bytes_min = min(self._database_history_min, self._index_history_min)
 
     def required_bytes(self) -> int:
@@ -81,7 +83,8 @@ class Quota:
 
     def is_short_of_collection(self) -> bool:
         """Return whether garbage has used up half of the space that it can take before writes are refused."""
-        index, compacted = self._store.key_index, self._store.compacted_revision
+        index = self._store.key_index
+        compacted = self._store.compacted_revision
         if index.history_in_database.garbage_bytes(compacted) > self._database_bytes / 2:
             return True
         return index.history_in_index.garbage_bytes(compacted) > max(self._index_room_bytes(), 0)
@@ -91,7 +94,8 @@ class Quota:
 
     def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch]) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
-        config, store = self._config, self._store
+        config = self._config
+        store = self._store
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
         if store.alarms.active and self._has_alarm() and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
@@ -120,7 +124,8 @@ class Quota:
 
         A node that has yet to learn of a revocation still forwards such entries.
         """
-        auth, index = self._store.auth, self._store.key_index
+        auth = self._store.auth
+        index = self._store.key_index
         entries: Iterable[Entry] = (entry for each in unapplied for entry in each.entries)
         # A follower can apply a new permission, and accept a write that needs it, before the leader has applied it.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):

@@ -199,7 +199,8 @@ class ConsensusChecker:
     def on_decide(self, acceptor_id: AcceptorId, decided: DecidedValue) -> None:
         """Check that a node decides the chosen value, in slot order."""
         node = self._nodes[acceptor_id]
-        slot, value = decided.slot, decided.value
+        slot = decided.slot
+        value = decided.value
         self._checks["Apply order"] += 1
         self._checks["Agreement"] += 1
         if slot != node.decided_end:
@@ -235,7 +236,8 @@ class ConsensusChecker:
     ) -> None:
         """Record a linearizable read that arrives at the leader, or that arrived at `asker` before its ReadIndex."""
         node = self._nodes[acceptor_id]
-        required, voucher = self.decided_end, None
+        required = self.decided_end
+        voucher = None
         if asker is not None:
             promised, required = self._nodes[asker].requests_sent[node.request_received[asker]]
             voucher = asker if promised <= node.promised else None
@@ -357,7 +359,9 @@ class ConsensusChecker:
         self._check_decided_end(node, promise.decided_end)
 
     def _check_accept(self, node: _Node, accept: Accept) -> None:
-        slot, ballot, value = accept.slot, accept.ballot, accept.value
+        slot = accept.slot
+        ballot = accept.ballot
+        value = accept.value
         self._check_ballot(node, ballot)
         self._check_decided_end(node, accept.decided_end)
         proposed = self.proposals.get((slot, ballot))
@@ -382,7 +386,9 @@ class ConsensusChecker:
         one arrived.
         """
         self._checks["Value selection"] += 1
-        slot, ballot, value = accept.slot, accept.ballot, accept.value
+        slot = accept.slot
+        ballot = accept.ballot
+        value = accept.value
         own = node.records.get(slot)
         if isinstance(own, LearnRecord):
             return  # The slot is already decided. If another value was decided, no quorum can accept this ballot.
@@ -409,7 +415,8 @@ class ConsensusChecker:
 
     def _check_lower_ballots(self, accept: Accept) -> None:
         """Check that no other value can be chosen at a lower ballot ("Paxos Made Simple", P2b)."""
-        slot, ballot = accept.slot, accept.ballot
+        slot = accept.slot
+        ballot = accept.ballot
         ballots = self._ballots_of.setdefault(slot, [])
         for other in ballots:
             if self.proposals[slot, other] == accept.value:
@@ -431,7 +438,9 @@ class ConsensusChecker:
         ballots.append(ballot)
 
     def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
-        slot, ballot, value = vote.slot, vote.ballot, vote.value
+        slot = vote.slot
+        ballot = vote.ballot
+        value = vote.value
         # A leader's own vote may be durable before any Accept is sent, so there may be no proposal to compare with.
         if vote.ballot.acceptor_id != node.id or (slot, ballot) in self.proposals:
             proposed = self.proposals.get((slot, ballot))

@@ -72,14 +72,17 @@ class LeaseChecker:
 
     def on_batch(self, origin: Origin, value: Value | None = None) -> None:
         """Check that no lease is overdue when a batch, which was proposed as `value`, is first applied."""
-        now, ballot = self._read_clocks().slowest, (origin.round, origin.acceptor_id)
-        gap_s, proposed_at = now - self._last_batch_at, self._proposed_at.pop(value, now)
+        now = self._read_clocks().slowest
+        ballot = (origin.round, origin.acceptor_id)
+        gap_s = now - self._last_batch_at
+        proposed_at = self._proposed_at.pop(value, now)
         if gap_s > _BATCH_GAP_MAX_S:  # the leader answers for the time until its proposal, but not for the wait after
             gap_s = min(max(0.0, proposed_at - self._last_batch_at), _BATCH_GAP_MAX_S)
         self._served_s += gap_s
         if ballot != self._last_ballot:
             self._served_s -= _LATE_PER_ELECTION_MAX_S
-        self._last_batch_at, self._last_ballot = now, ballot
+        self._last_batch_at = now
+        self._last_ballot = ballot
         for lease_id in self.active:
             self._tracker.checks["Lease lifetime"] += 1
             lease = self._leases[lease_id]

@@ -109,7 +109,9 @@ class PostRunChecker:
         results = self._state_checker.results.get(slot, [])
         commands = []
         for index, (entry, result) in enumerate(zip(expand_put_batches(batch.entries), results, strict=True)):
-            session, sequence, rejected = entry.session, entry.sequence, isinstance(result, Rejection)
+            session = entry.session
+            sequence = entry.sequence
+            rejected = isinstance(result, Rejection)
             if isinstance(result, LeasesExpired):
                 commands += [Command(EndLease(lease_id), from_client=False) for lease_id in result.lease_ids]
             elif not self._state_checker.is_node_session(session):

@@ -49,7 +49,8 @@ class _Job:
         return replace(config, plan=tuple(fault for fault in config.plan if fault.id in self.fault_ids))
 
     def format_command(self) -> str:
-        nodes, faults = ",".join(map(str, self.nodes)), common.format_faults(self.faults)
+        nodes = ",".join(map(str, self.nodes))
+        faults = common.format_faults(self.faults)
         plan = "" if self.fault_ids is None else f" --plan {','.join(map(str, self.fault_ids)) or repr('')}"
         profile = " --profile membership" if self.membership_profile else ""
         return f"kv-sim check{profile} --nodes {nodes} --faults {faults} --from {self.seed} --seeds 1{plan}"
@@ -187,7 +188,8 @@ def check(
 
 def _run_seeds(first: _Job, count: int, *, processes: int) -> tuple[list[Report], _Failure | None, float]:
     """Run consecutive seeds until one fails. Return the passing reports, the failure and the CPU seconds used."""
-    started_at, total_cpu_s = time.monotonic(), 0.0
+    started_at = time.monotonic()
+    total_cpu_s = 0.0
     reports: list[Report] = []
     jobs = (replace(first, seed=first.seed + offset) for offset in range(count))
     columns = (BarColumn(), MofNCompleteColumn(), "{task.description}", TimeRemainingColumn())
@@ -237,7 +239,8 @@ def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool])
     """
     if fails(()):
         return ()
-    current, parts = tuple(fault_ids), 2
+    current = tuple(fault_ids)
+    parts = 2
     while len(current) > 1:
         size = math.ceil(len(current) / parts)
         chunks = [current[start : start + size] for start in range(0, len(current), size)]

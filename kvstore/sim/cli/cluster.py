@@ -176,7 +176,8 @@ class ScriptedCluster:
 
     def _open_session(self, node: MachineId) -> None:
         """Submit and cancel a write, because a node opens its deduplication session before its first write."""
-        machine, slot = self.world.machines[node], self.world.consensus_checker.decided_end
+        machine = self.world.machines[node]
+        slot = self.world.consensus_checker.decided_end
         writes: list[Write] = []
         entry = Entry(put=PutRequest(key=b"never written"))
         machine.run_on_replica(lambda replica, _now: writes.append(replica.writes.add(entry)))

@@ -60,7 +60,8 @@ def parse_graph(text: str) -> Graph:
     links = set()
     for part in filter(None, parts.split(",")):
         sender, separator, receiver = part.partition("-" if "-" in part else ">")
-        a, b = int(sender), int(receiver)
+        a = int(sender)
+        b = int(receiver)
         if a == b or not (1 <= a <= nodes and 1 <= b <= nodes):
             raise ValueError(f"link {part!r} must join two different nodes from 1 to {nodes}")
         links |= {(a, b), (b, a)} if separator == "-" else {(a, b)}
@@ -118,8 +119,12 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
     """Partition a cluster according to `graph` and check that writes succeed exactly if a node is quorum-connected."""
     config = WorldConfig(nodes=graph.nodes, election_timeout_s=0.5)
     cluster = ScriptedCluster(seed, config)
-    world, timeout_s, quorum_nodes = cluster.world, config.recovery_timeout_s, graph.quorum_connected
-    time_to_first_write_s, setup_elections, error = None, 0, ""
+    world = cluster.world
+    timeout_s = config.recovery_timeout_s
+    quorum_nodes = graph.quorum_connected
+    time_to_first_write_s = None
+    setup_elections = 0
+    error = ""
     try:
         cluster.start_with_leader(_LEADER)
         if graph.lagging_nodes:
@@ -200,7 +205,8 @@ def connectivity(context: click.Context, *, graph: Graph | None, reduced: bool, 
     """
     started_at = time.monotonic()
     if graph is not None:
-        graphs, jobs = [graph], 1
+        graphs = [graph]
+        jobs = 1
     else:
         graphs = [*NAMED_GRAPHS.values(), *(drop_isomorphic(generate_graphs()) if reduced else generate_graphs())]
     results: list[GraphResult] = []

@@ -66,7 +66,8 @@ class RunResult:
 
 def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], None]) -> RunResult:
     """Run `script` to its end or to the first invariant violation."""
-    recording, world = cluster.recording, cluster.world
+    recording = cluster.recording
+    world = cluster.world
     violation = None
     try:
         script(cluster)
@@ -166,10 +167,13 @@ def run(
         for name in ("nodes", "rounds", "proposers", "faults"):
             if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
                 raise click.UsageError(f"--{name} cannot be combined with --scenario")
-        config, script, default_seed = SCENARIOS[scenario].config, SCENARIOS[scenario].script, SCENARIOS[scenario].seed
+        config = SCENARIOS[scenario].config
+        script = SCENARIOS[scenario].script
+        default_seed = SCENARIOS[scenario].seed
         options = f"--scenario {scenario}"
     else:
-        script, default_seed = WriteRounds(rounds=rounds, proposers=proposers, faults=faults), 1
+        script = WriteRounds(rounds=rounds, proposers=proposers, faults=faults)
+        default_seed = 1
         options = f"--nodes {nodes} --rounds {rounds} --proposers {proposers} --faults {common.format_faults(faults)}"
     seed = default_seed if seed is None else seed
     command = f"kv-sim run {options} --seed {seed}"

@@ -117,15 +117,21 @@ class Layout:
 
     def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:
         """Return a point's label and the columns that it occupies. Column i is to the right of lifeline i."""
-        index, count, is_right_aligned = self.participants.index, 1, False
+        index = self.participants.index
+        count = 1
+        is_right_aligned = False
         match item := point.item:
             case FaultSpan():
                 text = f"{item.kind} ends" if point.is_end else f"{item.kind}: {item.text}"
-                first, count = 0, len(self.participants)
+                first = 0
+                count = len(self.participants)
             case Mark(kind=MarkKind.NOTE):
-                text, first, count = item.text, 0, len(self.participants)
+                text = item.text
+                first = 0
+                count = len(self.participants)
             case Mark():
-                text, first = item.text, index(item.node)
+                text = item.text
+                first = index(item.node)
             case Arrow():  # next to the receiver, or to the sender if the message was dropped
                 text = (
                     f"{item.text}, to\N{NO-BREAK SPACE}node\N{NO-BREAK SPACE}{item.to}"
@@ -136,7 +142,8 @@ class Layout:
                 is_right_aligned = index(far) < index(near)
                 first = index(near) - is_right_aligned
         edges = [*map(self.x, self.participants), self.width]
-        left, right = edges[first] + _MARGIN_PX, edges[first + count] - _MARGIN_PX
+        left = edges[first] + _MARGIN_PX
+        right = edges[first + count] - _MARGIN_PX
         label = Label(wrap(text, int((right - left) / CHAR_PX), break_on_hyphens=False), left)
         if is_right_aligned:
             label.left = right - label.width
@@ -147,7 +154,8 @@ class Layout:
         free_ys = dict.fromkeys(range(len(self.participants)), y)  # by column: where the next label may start
         send_ys: dict[int, float] = {}
         for point in self.recording.points:
-            at, item = point.at, point.item
+            at = point.at
+            item = point.item
             if isinstance(item, Arrow) and item.is_idle_heartbeat:
                 continue
             elapsed_s = at - self._times[-1] if self._times else 0.0

@@ -291,7 +291,8 @@ class Recording:
         message = event.message
         self.sent_counts[type(message).__name__] += 1
         kind = _MESSAGE_KINDS.get(type(message), MessageKind.FORWARD)
-        text, detail = label(message) + suffix, describe(message)
+        text = label(message) + suffix
+        detail = describe(message)
         arrow = Arrow(message_id, str(event.sender), str(event.to), kind, text, detail, event.at, message=message)
         self.arrows.append(arrow)
         self._in_flight[message_id] = arrow
@@ -342,10 +343,12 @@ class Recording:
     def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot) -> None:
         voters = self._voters.setdefault((slot, ballot), set())
         voters.add(self._acceptors[node])
-        kind, text = MarkKind.ACCEPTED, f"accepts slot {slot} at {ballot}"
+        kind = MarkKind.ACCEPTED
+        text = f"accepts slot {slot} at {ballot}"
         if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
             self.chosen_ballots[slot] = ballot
-            kind, text = MarkKind.COMPLETED_QUORUM, f"{text} (chosen)"
+            kind = MarkKind.COMPLETED_QUORUM
+            text = f"{text} (chosen)"
         cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
         self._add_mark(node, kind, text, cause)
 
@@ -372,13 +375,21 @@ class Recording:
         match event.role:
             case Role.LEADER:
                 self.leader_ballots.append(str(ballot))
-                kind, text, triggers = MarkKind.LEADER, f"becomes leader at {ballot}", (Promise,)
+                kind = MarkKind.LEADER
+                text = f"becomes leader at {ballot}"
+                triggers = (Promise,)
             case Role.CANDIDATE:  # With a Transfer, the leader asks its successor to campaign.
-                kind, text, triggers = MarkKind.CANDIDATE, f"becomes candidate at {ballot}", (PreVoteReply, Transfer)
+                kind = MarkKind.CANDIDATE
+                text = f"becomes candidate at {ballot}"
+                triggers = (PreVoteReply, Transfer)
             case Role.FOLLOWER if event.leader is None:
-                kind, text, triggers = MarkKind.FOLLOWER, "has no leader", (Prepare, Nack)
+                kind = MarkKind.FOLLOWER
+                text = "has no leader"
+                triggers = (Prepare, Nack)
             case Role.FOLLOWER:
-                kind, text, triggers = MarkKind.FOLLOWER, f"follows node {event.leader}", (Heartbeat, Accept)
+                kind = MarkKind.FOLLOWER
+                text = f"follows node {event.leader}"
+                triggers = (Heartbeat, Accept)
         self._add_mark(event.node, kind, text, self._find_cause(event.node, lambda m: isinstance(m, triggers)), ballot)
         # A node reports its new role only after it has sent the first messages in that role. Draw the role first.
         for index in reversed(range(len(self.points) - 1)):

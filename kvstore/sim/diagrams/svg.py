@@ -84,7 +84,8 @@ def render_svg(recording: Recording, title: str) -> str:
     layout = Layout(recording)
     legend, legend_px = _draw_legend(layout.width)
     top = _HEADING_PX + legend_px
-    width, height = max(layout.width, 32 + CHAR_PX * len(title)), layout.height + top
+    width = max(layout.width, 32 + CHAR_PX * len(title))
+    height = layout.height + top
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:.0f} {height:.0f}" '
         f'width="{width:.0f}" height="{height:.0f}">\n'
@@ -144,16 +145,19 @@ def _draw_label(label: Label) -> str:
 
 
 def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
-    x1, x2 = layout.x(arrow.sender), layout.x(arrow.to)
+    x1 = layout.x(arrow.sender)
+    x2 = layout.x(arrow.to)
     direction = 1 if x2 > x1 else -1
     color = _COLORS[arrow.kind]
     if arrow.drop_reason:
         # A dropped message stops short of the next lifeline.
         end = x1 + direction * NODE_COLUMN_PX * 0.62
-        tail, marker = _draw_symbol("cross", end, placement.y, color), ""
+        tail = _draw_symbol("cross", end, placement.y, color)
+        marker = ""
     else:
         end = x2 - 5 * direction
-        tail, marker = "", f' marker-end="url(#m-{arrow.kind.name})"'
+        tail = ""
+        marker = f' marker-end="url(#m-{arrow.kind.name})"'
     line = f'x1="{x1:.1f}" y1="{placement.from_y:.1f}" x2="{end:.1f}" y2="{placement.y:.1f}"'
     return _wrap_arrow(arrow, f'<line class="hitbox" {line}/><line {line} stroke="{color}"{marker}/>{tail}')
 
@@ -166,9 +170,11 @@ def _wrap_arrow(arrow: Arrow, content: str) -> str:
 def _draw_idle_heartbeat(layout: Layout, arrow: Arrow) -> str:
     if arrow.ended_at is None:
         return ""
-    x1, x2 = layout.x(arrow.sender), layout.x(arrow.to)
+    x1 = layout.x(arrow.sender)
+    x2 = layout.x(arrow.to)
     x2 = x1 + (x2 - x1) * 0.3 if arrow.drop_reason else x2
-    y1, y2 = layout.y(arrow.sent_at), layout.y(arrow.ended_at)
+    y1 = layout.y(arrow.sent_at)
+    y2 = layout.y(arrow.ended_at)
     marker = "" if arrow.drop_reason else f' marker-end="url(#m-{arrow.kind.name})"'
     line = f'x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}"'
     return _wrap_arrow(arrow, f'<line {line} stroke="{_COLORS[arrow.kind]}"{marker}/>')
@@ -210,7 +216,9 @@ def _draw_symbol(shape: str, x: float, y: float, color: str) -> str:
 
 
 def _draw_state_span(layout: Layout, span: StateSpan) -> str:
-    x, y1, y2 = layout.x(span.node), layout.y(span.since), layout.y(span.until)
+    x = layout.x(span.node)
+    y1 = layout.y(span.since)
+    y2 = layout.y(span.until)
     tip = f"<title>{escape(f'node {span.node} {span.state} {span.ballot}'.strip())}</title>"
     if span.state in {"leader", "candidate"}:
         height = max(2.0, y2 - y1)
@@ -257,13 +265,15 @@ def _define_arrowheads() -> str:
 def _draw_legend(width: float) -> tuple[str, int]:
     """Return the legend and its height in pixels."""
     parts: list[str] = []
-    x, y = 16.0, 18.0
+    x = 16.0
+    y = 18.0
     entries: list[tuple[str, str, str]] = [(kind.value, "line", color) for kind, color in _COLORS.items()]
     entries += [(text, shape, color) for text, (shape, color) in _LEGEND_SYMBOLS.items()]
     for text, shape, color in entries:
         entry_px = 40 + CHAR_PX * len(text)
         if x + entry_px > width:
-            x, y = 16.0, y + 20
+            x = 16.0
+            y = y + 20
         sample = _draw_symbol(shape, x + 11, y - 4, color)
         parts.append(f'{sample}<text x="{x + 26:.1f}" y="{y}">{escape(text)}</text>')
         x += entry_px

@@ -99,7 +99,8 @@ class LogFiles:
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
         """Create the log of one of the cluster's initial members. A storage id uniquely identifies a log."""
-        node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
+        node_id = self._node_id
+        storage_id = cluster.storage_ids[self._node_id]
         self._disk.meta = LogMetadata(
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
             truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
@@ -205,7 +206,8 @@ class LogFiles:
         return True
 
     def _restore(self, backup: _Backup) -> None:
-        self._disk.meta, self._disk.records = backup.meta, dict(backup.records)
+        self._disk.meta = backup.meta
+        self._disk.records = dict(backup.records)
 
     def _back_up(self) -> _Backup:
         assert self._high_water.mark is not None, f"node {self._node_id} has no high-water mark"

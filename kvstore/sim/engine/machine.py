@@ -220,7 +220,8 @@ class Machine:
         self.tasks.wake()
 
     async def _join(self, log: MemoryAcceptorLog) -> None:
-        options, store = self._join_options, Store(self.state_file.connection, self.settings.limits)
+        options = self._join_options
+        store = Store(self.state_file.connection, self.settings.limits)
         joiner = Joiner(
             log,
             address=address_of(self.id),
@@ -496,7 +497,8 @@ class Machine:
 
     def deliver_partial(self, packet: Packet) -> None:
         """Notify the replica that a part of the packet has arrived."""
-        sender, is_bulk = self.process.peer_acceptors[packet.sender], packet.connection.channel is Channel.BULK
+        sender = self.process.peer_acceptors[packet.sender]
+        is_bulk = packet.connection.channel is Channel.BULK
         self.run_on_replica(lambda replica, now: replica.heard_from(sender, now, is_bulk=is_bulk))
 
     def shake_hands(self, other: "Machine") -> bool:
@@ -545,7 +547,8 @@ class Machine:
                 self._on_diverged(other, slot)
 
     def _on_diverged(self, other: "Machine", slot: int) -> None:
-        ours, theirs = self.process.log.acceptor_id, other.process.log.acceptor_id
+        ours = self.process.log.acceptor_id
+        theirs = other.process.log.acceptor_id
         self.consensus.on_divergence_reported(ours, theirs, slot)
         self.network.break_connection(self.id, other.id, detected_after_s=0.0)
         for machine, peer in ((self, theirs), (other, ours)):
@@ -598,7 +601,8 @@ class Machine:
 
     def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
         """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
-        node, acceptor_id = self.process.node, self.process.log.acceptor_id
+        node = self.process.node
+        acceptor_id = self.process.log.acceptor_id
 
         async def serve() -> ChangeOutcome:
             change_id = node.replica.membership.next_change_id

@@ -233,7 +233,8 @@ class Network:
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
 
     def _arrive_in_part(self, link: Link, packet: Packet) -> None:
-        connection, now = packet.connection, self._scheduler.now
+        connection = packet.connection
+        now = self._scheduler.now
         if packet.resets_when_sent != connection.resets or link.effect.cut or link.effect.stalled or connection.stalled:
             return
         link.arrivals += 1
@@ -277,13 +278,15 @@ class Network:
 
     def traffic(self, node: MachineId, peer: MachineId) -> Traffic:
         """Return what `node`'s kernel would know about its consensus connection to `peer`."""
-        out, back = self.links[node, peer], self.links[peer, node]
+        out = self.links[node, peer]
+        back = self.links[peer, node]
         round_trip_s = max(out.probe_round_trip_s, 2 * self._latency_s + out.effect.delay_s + back.effect.delay_s)
         return Traffic(out.probes_sent, back.arrivals, 3 * round_trip_s)
 
     def send_probe(self, node: MachineId, peer: MachineId) -> None:
         """Send a segment that `peer`'s kernel acknowledges, even if its process is paused or waits for the disk."""
-        connection, sent_at = self.connection(node, peer, bulk=False), self._scheduler.now
+        connection = self.connection(node, peer, bulk=False)
+        sent_at = self._scheduler.now
         self.links[node, peer].probes_sent += 1
 
         def carry(sender: MachineId, to: MachineId, then: Callable[[], None]) -> None:

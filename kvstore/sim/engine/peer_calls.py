@@ -118,7 +118,8 @@ class SnapshotConnection:
 
     async def send(self, snapshot: AsyncGenerator[bytes, None]) -> None:
         """Send each chunk once the receiver has consumed the previous one."""
-        pending, reason = b"", "the connection was reset"
+        pending = b""
+        reason = "the connection was reset"
         try:
             async with aclosing(snapshot):
                 async for piece in snapshot:
@@ -154,7 +155,8 @@ class SnapshotConnection:
                 item = "timed out"
             if isinstance(item, str):
                 raise SnapshotTransferError(item)
-            (chunk, acknowledge), is_consumed = item, False
+            (chunk, acknowledge) = item
+            is_consumed = False
             try:
                 await on_chunk(chunk)
                 is_consumed = True

@@ -476,10 +476,12 @@ class SimulatedProcess:
         self._state_checker.on_read_index_requested(self._machine.id, read_id)
 
     def _report_applied_slots(self) -> None:
-        start, end = self._traced_applied_end, Slot(self.store.applied_end)
+        start = self._traced_applied_end
+        end = Slot(self.store.applied_end)
         if start == end or self.store.phase is Phase.IN_SLOT or self.replica.is_quarantined:
             return
-        self._traced_applied_end, state_hash = end, self.store.state_hash
+        self._traced_applied_end = end
+        state_hash = self.store.state_hash
         # All nodes that have applied the same slots must have the same hash.
         self._state_checker.compare_state_hash(self._machine.id, applied_end=end, state_hash=state_hash)
         self._trace.emit(SlotsApplied(self._scheduler.now, self._machine.id, start, end, state_hash))

@@ -81,8 +81,10 @@ class Clock:
 
     def reset(self, reading: float) -> None:
         """Set the reading, as for a new process."""
-        self._gained_s, self._lost_s = self.gained_s, self.lost_s
-        self._since, self._reading = self._scheduler.now, reading
+        self._gained_s = self.gained_s
+        self._lost_s = self.lost_s
+        self._since = self._scheduler.now
+        self._reading = reading
 
     def set_rate(self, rate: float) -> None:
         """Change the rate from now on."""

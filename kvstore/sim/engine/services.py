@@ -70,7 +70,8 @@ class SimulatedNode(ClientRequests):
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         """Replicate one entry. Simulated clients and the lock service send no more at a time."""
-        (entry,), check_id = entries, object()
+        (entry,) = entries
+        check_id = object()
         if lease_id := grant_in(entry).ID:
             self._checker.leases.on_request(check_id, lease_id)
         try:
@@ -92,7 +93,8 @@ class SimulatedNode(ClientRequests):
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         """Renew one lease."""
-        (lease_id,), leases = lease_ids, self._checker.leases
+        (lease_id,) = lease_ids
+        leases = self._checker.leases
         leases.on_request(check_id := object(), lease_id)
         ttls_s = await super().keep_alive(lease_ids)
         (leases.on_not_found if ttls_s[lease_id] < 0 else leases.on_granted_or_renewed)(check_id)
@@ -128,7 +130,8 @@ class SimulatedNode(ClientRequests):
             except ApiError as error:
                 return Unknown(error.message)
 
-        self._tasks[key], self._responders[key] = self._loop.create_task(run()), respond
+        self._tasks[key] = self._loop.create_task(run())
+        self._responders[key] = respond
         self._tasks[key].add_done_callback(partial(self._on_done, key))
         self.has_work = True
         self._wake()

@@ -74,4 +74,5 @@ def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable
                 )
         last = max(requests, key=lambda request: request.invoked_at)
         if latest is None or last.invoked_at > latest.invoked_at:
-            latest, latest_position = last, position
+            latest = last
+            latest_position = position

@@ -78,7 +78,8 @@ def _merge_logs(logs: Logs) -> tuple[dict[int, tuple[Command, ...]], list[Violat
         for slot, commands in log:
             first_replica.setdefault(slot, replica)
             if slots.setdefault(slot, tuple(commands)) != tuple(commands):
-                expected, actual = f"{first_replica[slot]}: {slots[slot]}", f"{replica}: {tuple(commands)}"
+                expected = f"{first_replica[slot]}: {slots[slot]}"
+                actual = f"{replica}: {tuple(commands)}"
                 violations.append(Violation(Anomaly.LOG_DIVERGENCE, (), expected, actual, slot=slot))
     gaps = [slot for slot in range(min(slots, default=0), max(slots, default=0)) if slot not in slots]
     violations += [Violation(Anomaly.MISSING_SLOT, (), "consecutive slots", "a gap", slot=slot) for slot in gaps]

@@ -187,7 +187,8 @@ class Request:
     @property
     def changed_state(self) -> bool:
         """Whether the response shows that the request created a revision."""
-        response, action = self.response, self.action
+        response = self.response
+        action = self.action
         assert response is not None
         match action:
             case Put():

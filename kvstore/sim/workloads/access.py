@@ -56,7 +56,8 @@ def _grant(role: str, prefix: bytes) -> AuthCommand:
 
 
 def _random_change(rng: Random) -> AuthCommand:
-    role, prefix = rng.choice(USERS), rng.choice(_PREFIXES)
+    role = rng.choice(USERS)
+    prefix = rng.choice(_PREFIXES)
     if rng.random() < 0.2:
         return AuthCommand(disable={}) if rng.random() < 0.1 else AuthCommand(enable={})
     if rng.random() < _GRANT_CHANCE:

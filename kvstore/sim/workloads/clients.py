@@ -193,7 +193,8 @@ class Worker:
                 request = OpenRetrySession(is_transient=self._sequence % 2 == 1)
                 reply = yield Attempt(self._node, request, self._timeout_s)
                 if isinstance(reply, RetrySessionOpened):
-                    self._session, self._sequence = reply.session, 0
+                    self._session = reply.session
+                    self._sequence = 0
                 else:
                     self._switch_node()
                 continue

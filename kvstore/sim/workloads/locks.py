@@ -88,7 +88,8 @@ class LeaseHolder:
             reply = yield Attempt(self._owner.any_node(), txn if request.ID % 2 else request, self._timeout_s)
             if not isinstance(reply, LeaseGrantResponse | TxnResponse):
                 continue
-            self._lease, self._renewed_at = request.ID, requested_at
+            self._lease = request.ID
+            self._renewed_at = requested_at
             for _ in range(self._rng.randint(1, 5)):
                 if self._lease:
                     yield from self._hold_lock() if self._rng.random() < 0.5 else self._put()
@@ -139,7 +140,8 @@ class LeaseHolder:
                 return
             if not self._lease:
                 continue
-            lease, requested_at = self._lease, self._scheduler.now
+            lease = self._lease
+            requested_at = self._scheduler.now
             reply = yield Attempt(self._renewer.any_node(), LeaseKeepAliveRequest(ID=lease), self._timeout_s)
             if not isinstance(reply, LeaseKeepAliveResponse) or lease != self._lease:
                 continue
@@ -150,7 +152,8 @@ class LeaseHolder:
                 self._lease = 0
 
     def _next_renewal_delay_s(self) -> float:
-        rng, now = self._renewer.rng, self._scheduler.now
+        rng = self._renewer.rng
+        now = self._scheduler.now
         near_expiry = self._renewed_at + lifetime_ms(LEASE_TTL_S) / 1000 + rng.uniform(-0.005, 0.01)
         if self._lease and near_expiry > now and rng.random() < 0.5:
             return near_expiry - now

@@ -80,7 +80,8 @@ class Watcher:
 
     def check(self, all_events: Iterable[WatchEvent]) -> None:
         """Check the received events against `all_events`. Compaction may remove an event's previous value."""
-        key, end = self._request.key, self._request.range_end
+        key = self._request.key
+        end = self._request.range_end
         expected = [
             event
             for event in all_events
@@ -131,7 +132,8 @@ class Watcher:
                     "Watch delivery", f"{self.name} was canceled at revision {self.revision}: {response}"
                 )
             self.missed.append(range(self.revision + 1, response.compact_revision))
-            self.revision, self._canceled = response.compact_revision - 1, True
+            self.revision = response.compact_revision - 1
+            self._canceled = True
             return
         self._fragments += map(_decode_event, response.events)
         if response.fragment:

@@ -39,7 +39,9 @@ class Checkpointer:
         self.is_blocked = False
         self._lock = threading.Lock()  # keeps `close` from interrupting `run`
         self._is_closed = False
-        self._last_salt, self._last_frames = b"", 0  # of the WAL at the last checkpoint
+        # The WAL's salt and length at the last checkpoint.
+        self._last_salt = b""
+        self._last_frames = 0
         try:
             *_, self._path = writer.execute("PRAGMA database_list").fetchone()
             (self._page_bytes,) = writer.execute("PRAGMA page_size").fetchone()

@@ -46,7 +46,8 @@ class _TableScan:
     def step(self, connection: sqlite3.Connection, after: tuple[Any, ...] | None, rows_max: int) -> Any:
         """Verify up to `rows_max` rows after the key `after`. Return the last key, or None at the end of the table."""
         key = ", ".join(self.key)
-        clause, parameters = f"FROM {self.table} t WHERE 1", dict(read_progress(connection)._asdict())
+        clause = f"FROM {self.table} t WHERE 1"
+        parameters = dict(read_progress(connection)._asdict())
         if after is not None:
             clause += f" AND ({key}) > ({', '.join(f':after{n}' for n in range(len(after)))})"
             parameters |= {f"after{n}": column for n, column in enumerate(after)}

@@ -46,7 +46,8 @@ class ScatteredWrites:
     def add_row(self, row: int, size_bytes: int) -> None:
         """Count a deleted row, assuming that its neighbours are of similar size."""
         shift = (PAGE_BYTES // 2 // size_bytes).bit_length()  # such a page holds at least 2 ** shift rows
-        page, pages = row >> shift, self._pages
+        page = row >> shift
+        pages = self._pages
         if (shift, page) not in pages:
             pages.add((shift, page))
             self.count += 1 - ((shift, page - 1) in pages) - ((shift, page + 1) in pages)
@@ -91,7 +92,8 @@ class GarbageCollector:
         """Record a pause, which the caller honours while the database is no larger than `paused_size_bytes_max`."""
         # The limit is raised only once collection has had its turn. Otherwise one pause after another could starve it.
         if not self.has_garbage or self._last_paused_at != self.gc_revision:
-            self.paused_size_bytes_max, self._last_paused_at = size_bytes_max, self.gc_revision
+            self.paused_size_bytes_max = size_bytes_max
+            self._last_paused_at = self.gc_revision
         self.paused_by.add(owner)
 
     @property
@@ -131,7 +133,10 @@ class GarbageCollector:
         rows = self._keyspace.rows
         page = rows.page(current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
         lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
-        garbage, size, revision, writes = [], 0, 0, self._writes
+        garbage = []
+        size = 0
+        revision = 0
+        writes = self._writes
         writes_max = inf if writes.is_at_limit else writes.limit  # a command that must collect does not stop
         for key, header in page:
             if header.previous in lengths:
@@ -141,7 +146,8 @@ class GarbageCollector:
             if not header.version and header.row < current.first_row_of_revision:
                 garbage.append(header.row)
                 self._keyspace.index.remove_tombstone(key, header.row)
-            current.next_row, revision = header.row + 1, header.revision
+            current.next_row = header.row + 1
+            revision = header.revision
             if size >= _GC_BYTES_MAX or writes.count >= writes_max:
                 break
         rows.delete(garbage)
@@ -149,6 +155,7 @@ class GarbageCollector:
         self._keyspace.index.discard_journal_before(current.next_row)
         self.resume_row = min(current.next_row, current.first_row_of_revision)  # a later pass has tombstones to delete
         if not page or current.next_row >= current.row_id_end:
-            self.gc_revision, self.resume_row = current.revision, 0
+            self.gc_revision = current.revision
+            self.resume_row = 0
             self._pass = None
         self._keyspace.index.on_collected(max(self.gc_revision, revision - 1))

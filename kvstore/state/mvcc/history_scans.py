@@ -65,7 +65,9 @@ class ChangeReader:
                     if change.revision > revision:
                         if changes and (len(changes) >= rows_max or size >= bytes_max):
                             break
-                        revision, earlier_rows, earlier_size = change.revision, len(changes), size
+                        revision = change.revision
+                        earlier_rows = len(changes)
+                        earlier_size = size
                     elif len(changes) - earlier_rows >= rows_max or size - earlier_size >= bytes_max:
                         return changes
                     changes.append(change)
@@ -77,7 +79,8 @@ class ChangeReader:
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
         if changes:
-            self._next_revision, self._next_row = revision + 1, start
+            self._next_revision = revision + 1
+            self._next_row = start
         return changes
 
     def position_after(self, last: Change) -> tuple[int, int]:

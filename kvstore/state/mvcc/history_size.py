@@ -24,7 +24,9 @@ class HistorySize:
 
     def __init__(self) -> None:
         self.total_bytes = self.next_mark_bytes = 0
-        self._revisions, self._totals = [0], [0]  # the first mark is where garbage collection has got to
+        # The first mark is where garbage collection has got to.
+        self._revisions = [0]
+        self._totals = [0]
 
     def add(self, size_bytes: int, revision: int) -> None:
         """Count bytes that a compaction at `revision` frees. Revisions must not decrease."""

@@ -51,7 +51,8 @@ class RowHeader(NamedTuple):
 ROW_HEADER: Final = struct.Struct(">6qIqB")
 """A packed `RowHeader`, which takes a third of the tuple's memory. Packed headers compare like their row ids."""
 
-_pack, _unpack = ROW_HEADER.pack, ROW_HEADER.unpack
+_pack = ROW_HEADER.pack
+_unpack = ROW_HEADER.unpack
 
 make_header: Final = partial(tuple.__new__, RowHeader)
 """Builds a `RowHeader` from a tuple twice as fast as the constructor."""
@@ -104,7 +105,8 @@ _COPIES_MATCH = (
     f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
 )
 # A remainder by a prime changes with any single bit, takes three bytes, and can be computed by SQLite too.
-_AUTHOR_FACTOR, _STAMP_MODULUS = 1_000_003, 8_388_593
+_AUTHOR_FACTOR = 1_000_003
+_STAMP_MODULUS = 8_388_593
 _STAMP_MATCHES = (
     "typeof(time_ms) = 'integer' AND typeof(author) = 'integer' AND"
     f" stamp_checksum = (time_ms + (author & 0xffffffff) * {_AUTHOR_FACTOR}) % {_STAMP_MODULUS}"
@@ -173,7 +175,9 @@ class HistoryTable:
 
     def append(self, key: bytes, header: tuple[int, ...], record: bytes) -> bytes:
         """Buffer and hash a row, and return its packed header. `header` has the fields of `RowHeader`."""
-        row, packed, pending = header[0], _pack(*header), self._pending
+        row = header[0]
+        packed = _pack(*header)
+        pending = self._pending
         if self.observer is not None:
             self.observer(key, row)
         checksum = xxh3_64_digest(record, row)
@@ -192,7 +196,8 @@ class HistoryTable:
 
         `fields` has one sequence for each field of `RowHeader`, with that field's value for every row.
         """
-        rows, packed = fields[0], list(map(_pack, *fields))
+        rows = fields[0]
+        packed = list(map(_pack, *fields))
         if self.observer is not None:
             for key, row in zip(keys, rows, strict=True):
                 self.observer(key, row)
@@ -223,7 +228,9 @@ class HistoryTable:
                     self._connection.execute(_INSERT_MANY, columns)
                     continue
             self._connection.executemany(_INSERT, [columns[n : n + _WIDTH] for n in range(0, len(columns), _WIDTH)])
-        self._pending, self._pending_bytes, self._first_buffered_row = [], 0, self.next_row_id
+        self._pending = []
+        self._pending_bytes = 0
+        self._first_buffered_row = self.next_row_id
 
     def delete(self, rows: Iterable[int]) -> None:
         """Delete those of the given rows that still exist."""
@@ -333,7 +340,8 @@ class HistoryTable:
                     is_intact = False
                 if not is_intact or not all(map(lt, (last, *rows), rows)):
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
-                count, last = count + len(rows), rows[-1]
+                count = count + len(rows)
+                last = rows[-1]
                 yield keys, headers
         check_row_count(self._connection, count=count, last=last, next_row_id=self.next_row_id)
 

@@ -62,7 +62,8 @@ class KeyIndex:
         self.memory_bytes = self.live_bytes = 0
         self.last_tombstone_row = 0
         self.detached_leases: dict[int, None] = {}
-        self.history_in_database, self.history_in_index = HistorySize(), HistorySize()
+        self.history_in_database = HistorySize()
+        self.history_in_index = HistorySize()
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
@@ -176,7 +177,8 @@ class KeyIndex:
         """
         if row_id_end < self._journal_start:
             return None
-        count, first = self.count(keys), bisect_left(self._journal, (row_id_end,))
+        count = self.count(keys)
+        first = bisect_left(self._journal, (row_id_end,))
         later = len(self._journal) - first
         if later and later > _JOURNAL_ENTRIES_PER_LOOKUP * (count + self.count_deleted(keys)):
             return None
@@ -220,7 +222,8 @@ class KeyIndex:
         shard = self._shards[hash(key) % _SHARDS]
         old = shard.get(key)
         version, lease, value_length = _VERSION_LEASE_LENGTH.unpack(header)
-        is_live, row_bytes = version != 0, ROW_OVERHEAD_BYTES + 2 * len(key)
+        is_live = version != 0
+        row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
         if old is not None:  # a tombstone without a predecessor is from a compacted revision
             self._count_history(key, old, header)
             if old[_VERSION] == _ZERO:
@@ -251,7 +254,8 @@ class KeyIndex:
 
     def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
         """Count the row that `header` supersedes, unless that is a tombstone, and `header`'s own if it is one."""
-        row_bytes, revision = ROW_OVERHEAD_BYTES + 2 * len(key), int.from_bytes(header[_REVISION])
+        row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
+        revision = int.from_bytes(header[_REVISION])
         if old[_VERSION] != _ZERO:
             self.history_in_database.add(row_bytes + int.from_bytes(old[_LENGTH]), revision)
         if header[_VERSION] == _ZERO:
@@ -268,7 +272,8 @@ class KeyIndex:
 
     def add_new_keys_without_lease(self, keys: list[bytes], headers: list[bytes], *, value_bytes: int) -> None:
         """Add keys that are not in the index and have no lease. Their row ids must be consecutive."""
-        shards, add = self._shards, self._live.add
+        shards = self._shards
+        add = self._live.add
         for key, header in zip(keys, headers, strict=True):
             shards[hash(key) % _SHARDS][key] = header
             add(key)
@@ -279,8 +284,11 @@ class KeyIndex:
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
         """Store the tombstones of live keys. They must have one revision and consecutive row ids."""
-        shards, remove, add = self._shards, self._live.remove, self._deleted.add
-        key_bytes, value_bytes = sum(map(len, keys)), 0
+        shards = self._shards
+        remove = self._live.remove
+        add = self._deleted.add
+        key_bytes = sum(map(len, keys))
+        value_bytes = 0
         for key, tombstone in zip(keys, tombstones, strict=True):
             shard = shards[hash(key) % _SHARDS]
             old = shard.pop(key)
@@ -292,7 +300,8 @@ class KeyIndex:
             add(key)
         self.last_tombstone_row = int.from_bytes(tombstones[-1][_ROW])
         self._extend_journal(tombstones[0], keys, -1)
-        memory_bytes, revision = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES, int.from_bytes(tombstones[0][_REVISION])
+        memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
+        revision = int.from_bytes(tombstones[0][_REVISION])
         self._add_deleted_bytes(tombstones[0], memory_bytes)
         self.history_in_index.add(memory_bytes, revision)
         tombstone_bytes = len(keys) * ROW_OVERHEAD_BYTES + 2 * key_bytes
@@ -301,14 +310,16 @@ class KeyIndex:
         self.history_in_database.add(old_row_bytes + tombstone_bytes, revision)
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
-        sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
+        sizes = self._deleted_bytes
+        revision = int.from_bytes(tombstone[_REVISION])
         # When a new revision begins, drop the previous revision's total if it is small.
         if sizes and revision not in sizes and next(reversed(sizes.values())) < _LARGE_DELETE_BYTES:
             sizes.popitem()  # an entry for every small delete would take much memory itself
         sizes[revision] = sizes.get(revision, 0) + size_bytes
 
     def _subtract_deleted_bytes(self, tombstone: bytes, key: bytes) -> None:
-        sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
+        sizes = self._deleted_bytes
+        revision = int.from_bytes(tombstone[_REVISION])
         if revision in sizes:
             sizes[revision] -= len(key) + _KEY_OVERHEAD_BYTES
             if not sizes[revision]:
@@ -330,7 +341,8 @@ class KeyIndex:
             self.memory_bytes += len(key) + _LEASE_OVERHEAD_BYTES
 
     def _add_to_journal(self, header: bytes, key: bytes, delta: int) -> None:
-        journal, row = self._journal, int.from_bytes(header[_ROW])
+        journal = self._journal
+        row = int.from_bytes(header[_ROW])
         journal.append((row, key, delta))
         if delta < 0:
             self.last_tombstone_row = row
@@ -385,9 +397,13 @@ class KeyIndexLoader:
             for key, header in zip(keys, headers, strict=True):
                 self._index.set(key, header)
             return
-        shards, deleted_or_leased, add_key = self._index._shards, self._deleted_or_leased, self._keys.append  # noqa: SLF001
-        count_history, history = self._index._count_history, self._index.history_in_database  # noqa: SLF001
-        from_bytes, value_bytes = int.from_bytes, 0
+        shards = self._index._shards  # noqa: SLF001
+        deleted_or_leased = self._deleted_or_leased
+        add_key = self._keys.append
+        count_history = self._index._count_history  # noqa: SLF001
+        history = self._index.history_in_database
+        from_bytes = int.from_bytes
+        value_bytes = 0
         fields = _VERSION_LEASE_LENGTH.iter_unpack(b"".join(headers))
         for key, header, (version, lease, length) in zip(keys, headers, fields, strict=True):
             shard = shards[hash(key) % _SHARDS]
@@ -413,7 +429,8 @@ class KeyIndexLoader:
         """Return the index. The loader cannot be used again."""
         if not self._in_background:
             self._index._finish_loading(self._keys, self._deleted_or_leased, self._newest_header)  # noqa: SLF001
-            self._keys, self._deleted_or_leased = [], {}
+            self._keys = []
+            self._deleted_or_leased = {}
         return self._index
 
 

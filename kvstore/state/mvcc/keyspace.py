@@ -162,7 +162,8 @@ class Keyspace:
         # A packed header starts with its big-endian row id, so the greatest header is that of the newest row.
         if headers and (with_deleted or _unpack(max(headers))[0] >= row_id_end):
             headers = yield from self._walk_back(headers, row_id_end)
-            keys, headers = list(compress(keys, headers)), list(filter(None, headers))
+            keys = list(compress(keys, headers))
+            headers = list(filter(None, headers))
         return keys, headers, rest
 
     def _walk_back(self, headers: list[bytes], row_id_end: int) -> Resumable[list[bytes]]:
@@ -258,7 +259,9 @@ class Keyspace:
         return self._row_id_ends[revision]
 
     def _bisect(self, revision: int) -> int:
-        low, high = 1, self.rows.next_row_id  # the result lies in [low, high]
+        # The result lies in [low, high].
+        low = 1
+        high = self.rows.next_row_id
         while low < high:
             middle = (low + high) // 2
             page = self.rows.page(middle, self.rows.next_row_id, rows_max=1, bytes_max=0)
@@ -292,7 +295,8 @@ class Keyspace:
         old_fields = _NO_HEADER if old is None else _unpack(old)  # a plain tuple, which is faster than a `RowHeader`
         previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = old_fields
         if created_and_version is None:
-            create_revision, version = create_revision or revision, old_version + 1
+            create_revision = create_revision or revision
+            version = old_version + 1
             self.put_count += 1
         else:
             create_revision, version = created_and_version
@@ -340,7 +344,8 @@ class Keyspace:
         revisions = range(self.revision + 1, self.revision + 1 + len(keys))
         for key, value, lease, revision in zip(keys, values, leases, revisions, strict=True):
             self.put(key, value, lease, revision)
-        self._first_unfinished_row, self.revision = self.rows.next_row_id, revisions[-1]
+        self._first_unfinished_row = self.rows.next_row_id
+        self.revision = revisions[-1]
         return revisions
 
     def delete(self, keys: list[bytes]) -> Resumable[None]:
@@ -350,7 +355,8 @@ class Keyspace:
             for key in keys:
                 self.put(key, b"", 0, revision, created_and_version=(0, 0))
         else:
-            zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
+            zeros = [0] * len(keys)
+            records = encode_tombstones(keys, revision)
             old = map(_unpack, self.index.headers(keys))
             self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
@@ -359,7 +365,8 @@ class Keyspace:
         """Append a row with the pair's own revisions and version, bypassing the Paxos log."""
         assert pair.mod_revision >= self.revision, f"revision {pair.mod_revision} follows {self.revision}"
         self.put(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
-        self._first_unfinished_row, self.revision = self.rows.next_row_id, pair.mod_revision
+        self._first_unfinished_row = self.rows.next_row_id
+        self.revision = pair.mod_revision
 
     def end_write_txn(self) -> None:
         """End the write transaction. The revision advances only if it wrote something."""

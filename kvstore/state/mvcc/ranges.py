@@ -79,7 +79,8 @@ class RangeScan:
 
     def run(self, *, with_count: bool = True) -> Resumable[None]:
         """Read the range. Without `with_count`, `count` is only the number of pairs returned."""
-        request, keyspace = self._request, self._keyspace
+        request = self._request
+        keyspace = self._keyspace
         has_filters = has_revision_filters(request)
         # A single key can be read directly if nothing was written after the requested revision.
         if not (request.range_end or has_filters) and self._row_id_end == keyspace.rows.next_row_id:
@@ -97,14 +98,16 @@ class RangeScan:
     def fill(self, response: RangeResponse, *, with_pairs: bool = True) -> RangeResponse:
         """Put the result of `run` into `response` and return it."""
         response.header.revision = self._current
-        response.more, response.count = self._more, self._count
+        response.more = self._more
+        response.count = self._count
         while with_pairs and self.parts:
             response.MergeFromString(self.parts.pop(0))
         return response
 
     def _read_key(self) -> None:
         """Read the newest version of a single key, which is the most common request."""
-        request, key = self._request, self._request.key
+        request = self._request
+        key = self._request.key
         header = self._keyspace.live_header(key)
         self._count = int(header is not None)
         if header is not None and not request.count_only:
@@ -168,7 +171,8 @@ class RangeScan:
         keys, headers, rest = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
         if has_revision_filters(self._request):
             matches = match_filters(self._request, headers)
-            keys, headers = list(compress(keys, matches)), list(compress(headers, matches))
+            keys = list(compress(keys, matches))
+            headers = list(compress(headers, matches))
             yield len(matches) // 16
         return keys, headers, rest
 
@@ -176,7 +180,8 @@ class RangeScan:
         """Append pairs to the response, up to the request's limit, in parts of about `_PAGE_BYTES`."""
         if len(keys) > self._remaining:
             self._more = True
-            keys, headers = keys[: self._remaining], headers[: self._remaining]
+            keys = keys[: self._remaining]
+            headers = headers[: self._remaining]
         if not keys:
             return
         self._remaining -= len(keys)
@@ -215,8 +220,10 @@ class RangeScan:
 
 def match_filters(request: RangeRequest, headers: Sequence[bytes]) -> list[bool]:
     """Return, for each packed header, whether it passes the request's revision filters."""
-    mod_min, mod_max = request.min_mod_revision, request.max_mod_revision or _UNLIMITED
-    create_min, create_max = request.min_create_revision, request.max_create_revision or _UNLIMITED
+    mod_min = request.min_mod_revision
+    mod_max = request.max_mod_revision or _UNLIMITED
+    create_min = request.min_create_revision
+    create_max = request.max_create_revision or _UNLIMITED
     return [
         mod_min <= revision <= mod_max and create_min <= create_revision <= create_max
         for _, revision, create_revision, *_ in map(ROW_HEADER.unpack, headers)

@@ -58,7 +58,8 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
     if header is None and request.HasField("lease_if_missing"):
         grant = request.lease_if_missing
         lease = keyspace.leases.grant(grant.ID, grant.TTL, grant.ends_with_keys).id
-    response, texts = IncrementResponse(), []
+    response = IncrementResponse()
+    texts = []
     for index, delta in enumerate(request.deltas):
         if value + delta in _VALUES:
             value += delta

@@ -152,7 +152,8 @@ class LocalCluster(Cluster):
                         )
                     self._state.membership = saved.membership
                     self._state.is_secure |= saved.is_secure
-            self._state.supervisor, self._state.processes = this_process, {}
+            self._state.supervisor = this_process
+            self._state.processes = {}
             self._adopt(self._state)
             self._prepare_nodes()
             for node_id in self.node_ids:
@@ -165,7 +166,9 @@ class LocalCluster(Cluster):
                 return ()
             killed = processes.stop(state.processes.values(), timeout_s=timeout_s)
             killed_ids = tuple(i for i, process in state.processes.items() if process in killed)
-            state.supervisor, state.processes, self._partitions = None, {}, None
+            state.supervisor = None
+            state.processes = {}
+            self._partitions = None
             self._adopt(state)
             self._save()
             return killed_ids
@@ -195,7 +198,8 @@ class LocalCluster(Cluster):
         self._halted.discard(node_id)
 
     def _start_node(self, node_id: int, environment: Mapping[str, str]) -> None:
-        state, flags = self._state, []
+        state = self._state
+        flags = []
         for name, value in self._settings(node_id).items():
             flag = "--" + name.replace("_", "-")
             flags += [flag] * value if isinstance(value, bool) else [flag, str(value)]
@@ -260,7 +264,9 @@ class LocalCluster(Cluster):
             self._save()
 
     def _adopt(self, state: _State) -> None:
-        self._state, self._membership, self._is_secure = state, state.membership, state.is_secure
+        self._state = state
+        self._membership = state.membership
+        self._is_secure = state.is_secure
 
     def _save(self) -> None:
         draft = self.data_dir / "cluster.json.draft"

@@ -41,7 +41,11 @@ BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2
 LARGE_WRITE_BYTES: Final = 10_000  # anything smaller costs a link about as little as a TLS handshake does
 DEADLINE_RESOLUTION_S: Final = 0.01
 
-_SENT, _DONE, _QUEUED, _RETRY = State.SENT, State.DONE, State.QUEUED, State.RETRY  # faster to look up
+# A global is faster to look up than a member of an enum.
+_SENT = State.SENT
+_DONE = State.DONE
+_QUEUED = State.QUEUED
+_RETRY = State.RETRY
 
 
 class DisconnectReason(enum.Enum):
@@ -239,7 +243,8 @@ class SessionEngine:
 
     def take_batch(self, now: float) -> ClientBatch | None:
         """Return a message with the queued calls that fit the send window, or None if there are none."""
-        window, writes = self._window, self._writes
+        window = self._window
+        writes = self._writes
         if now >= self._backoff.retry_at:
             for call in self._backoff.pop_all():
                 (writes.retries if call.state is _RETRY else self._queue).append(call)
@@ -312,9 +317,14 @@ class SessionEngine:
 
     def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
         """Move calls from the front of `source` into `batch` until one does not fit."""
-        window, writes, reads = self._window, self._writes, self._reads
-        by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
-        requests, size_bytes, requests_max = window.requests_in_flight, window.bytes_in_flight, window.requests_max
+        window = self._window
+        writes = self._writes
+        reads = self._reads
+        by_sequence = writes.by_sequence
+        next_sequence = writes.next_sequence
+        requests = window.requests_in_flight
+        size_bytes = window.bytes_in_flight
+        requests_max = window.requests_max
         bytes_max = min(window.bytes_max, size_bytes + BATCH_BYTES_MAX)
         # The server caches responses only for recent sequence numbers, so stay close to the oldest unanswered write.
         sequence_limit = writes.first_unacknowledged() + requests_max
@@ -352,7 +362,8 @@ class SessionEngine:
             requests += 1
             size_bytes += call.size_bytes
         writes.next_sequence = next_sequence
-        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
+        window.requests_in_flight = requests
+        window.bytes_in_flight = size_bytes
 
     def _replace_session_if_idle(self, now: float) -> None:
         """Avoid sending a write in a session that the server may be about to expire."""
@@ -374,8 +385,11 @@ class SessionEngine:
 
     def _on_put_results(self, first_sequence: int, first_revision: int, count: int) -> None:
         """Complete `count` puts that have consecutive sequence numbers and were given consecutive revisions."""
-        window, pop, results = self._window, self._writes.by_sequence.pop, self._results
-        requests, size_bytes = window.requests_in_flight, window.bytes_in_flight
+        window = self._window
+        pop = self._writes.by_sequence.pop
+        results = self._results
+        requests = window.requests_in_flight
+        size_bytes = window.bytes_in_flight
         for revision, sequence in enumerate(range(first_sequence, first_sequence + count), start=first_revision):
             call = pop(sequence, None)
             if call is None:
@@ -390,7 +404,8 @@ class SessionEngine:
                     results.append((call, PutResult(revision)))
                 else:
                     self._fail_malformed(call, "got a put result for a request that is not a put")
-        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
+        window.requests_in_flight = requests
+        window.bytes_in_flight = size_bytes
         self._backoff.reset()
 
     def _release_window(self, call: PendingCall) -> bool:
@@ -430,8 +445,10 @@ class SessionEngine:
             # For a write, the server has cached this rejection under its sequence number. No attempt was applied,
             # and the retry needs a new number.
             self._finish(call)
-            call.sequence, call.in_doubt = 0, False
-            call.state, call.failure = _QUEUED, failure
+            call.sequence = 0
+            call.in_doubt = False
+            call.state = _QUEUED
+            call.failure = failure
             self._queue.append(call)
             self._needs_login = True
             self._window.pause(now)

@@ -120,9 +120,13 @@ class InFlightReads:
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
         """Remove completed gets from `window` and append those not abandoned to `results`."""
         reads = self.by_sequence
-        numbers, values, versions, leases = response.read_ids[:], response.values, response.versions, response.leases
+        numbers = response.read_ids[:]
+        values = response.values
+        versions = response.versions
+        leases = response.leases
         columns = (numbers, values, response.create_revisions, response.mod_revisions, versions, leases)
-        requests, size_bytes = window.requests_in_flight, window.bytes_in_flight
+        requests = window.requests_in_flight
+        size_bytes = window.bytes_in_flight
         for sequence, value, create_revision, mod_revision, version, lease in zip(*columns, strict=False):
             call = reads.get(sequence)
             if call is None or call.kind is not Kind.GET:
@@ -137,7 +141,8 @@ class InFlightReads:
                 results.append((call, KeyValue(call.key, value, create_revision, mod_revision, version, lease)))
             else:
                 results.append((call, None))
-        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
+        window.requests_in_flight = requests
+        window.bytes_in_flight = size_bytes
 
     def on_stream_lost(self) -> list[PendingCall]:
         """Forget all reads, and return those to resend."""

@@ -92,7 +92,8 @@ class Pipeline:
     def flush(self) -> None:
         """Send the queued calls that fit the send window, or connect if there is no stream."""
         self._flush_scheduled = False
-        engine, stream = self._engine, self._stream
+        engine = self._engine
+        stream = self._stream
         if stream is None:
             if self._reconnect is None and engine.needs_stream:
                 self._stream = self._open(self._failover.endpoint)
@@ -188,7 +189,8 @@ class Pipeline:
         """Fail over from a slow attempt to open a new session without ending it, unless its endpoint has one."""
         if stream is not self._stream or stream.endpoint in self._slow_opens:
             return False
-        self._slow_opens[stream.endpoint], self._stream = stream, None
+        self._slow_opens[stream.endpoint] = stream
+        self._stream = None
         self._stalls += 1
         self._fail_over(failure)
         self._advance()
@@ -219,7 +221,8 @@ class Pipeline:
         self._drop_slow_opens()
         if self._reconnect is not None:  # a slow attempt has succeeded during the backoff
             self._reconnect.cancel()
-        self._stream, self._reconnect = stream, None
+        self._stream = stream
+        self._reconnect = None
         self._has_connected = True
         self._failover.on_connected(stream.endpoint)
         self._context.preferred_endpoint_index = self._failover.index
@@ -268,7 +271,8 @@ class Pipeline:
             self._drop(self._slow_opens.popitem()[1])
 
     def _switch_to(self, stream: "_SessionStream") -> None:
-        old, self._leader_stream = self._stream, None
+        old = self._stream
+        self._leader_stream = None
         assert old is not None, "no stream to switch from"
         assert stream.first_batch is not None, "the new stream is not open"
         if self._context.is_transient and self._first_stream is None and self._engine.is_idle:
@@ -303,7 +307,8 @@ class Pipeline:
 
     def _advance(self) -> None:
         """Act on the engine's state after an event: switch streams, resolve futures and rearm the timer."""
-        engine, now = self._engine, self.loop.time()
+        engine = self._engine
+        now = self.loop.time()
         if self._stream is not None and (advanced_at := self._stream.advanced_at) > -math.inf:
             engine.on_progress(advanced_at)
         reason = engine.disconnect_reason(now)

@@ -357,7 +357,8 @@ class HttpConnection(asyncio.Protocol):
             self._reject_and_close(_INTERNAL_ERROR)
             return
         finally:
-            self._handler_task, self._is_streaming = None, False
+            self._handler_task = None
+            self._is_streaming = False
         self._start_next_request()
 
     def _context(self, request: h11.Request) -> Context:
@@ -376,7 +377,8 @@ class HttpConnection(asyncio.Protocol):
             self._close_transport()
             return
         self._http.start_next_cycle()
-        self._received_bytes, self._pipelined_bytes = len(self._http.trailing_data[0]), 0
+        self._received_bytes = len(self._http.trailing_data[0])
+        self._pipelined_bytes = 0
         self._count_buffers()
         self._request = None
         self._last_request_at = self._loop.time()
@@ -431,13 +433,15 @@ class HttpConnection(asyncio.Protocol):
             size += len(piece)
             if size >= _WRITE_BYTES or end == len(pieces):
                 self._send(h11.Data(data=b"".join(pieces[start:end])))
-                start, size = end, 0
+                start = end
+                size = 0
                 await self._can_write.wait()
                 if self._account.is_slice_over():
                     await asyncio.sleep(0)
 
     async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:
-        self._is_streaming, head_sent = True, False
+        self._is_streaming = True
+        head_sent = False
         self._dispatcher.bytes_received += len(body)
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             self._dispatcher.streams += 1

@@ -125,7 +125,8 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
     reservation.add(3 * len(body) + _ITEM_BYTES * items)
     requests: list[Message] = []
     try:
-        text, position = body.decode("utf-8"), 0
+        text = body.decode("utf-8")
+        position = 0
         while (start := _NON_WHITESPACE.search(text, position)) is not None:
             if len(requests) == REQUESTS_PER_BODY_MAX:
                 raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
@@ -145,7 +146,8 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
     if depth > _DEPTH_MAX:
         raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
     fields = _fields(message.DESCRIPTOR)
-    flat, nested = {}, []
+    flat = {}
+    nested = []
     for name, field in fields.items():  # unknown fields are ignored
         if (item := value.get(name)) is None:
             continue
@@ -210,7 +212,8 @@ def encode_error(api_error: ApiError) -> bytes:
 
 def encode_stream_error(api_error: ApiError) -> bytes:
     """Encode the error that ends a stream."""
-    code, http_code = api_error.code.value, http_status(api_error)
+    code = api_error.code.value
+    http_code = http_status(api_error)
     return _dump({"error": {"grpc_code": code, "http_code": http_code, "message": api_error.message}})
 
 

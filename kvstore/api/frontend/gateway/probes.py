@@ -74,7 +74,8 @@ class Probes:
     async def get(self, path: str, query: str) -> HttpResponse | None:
         """Return the response for `path`, or None if there is no such endpoint."""
         parameters = parse_qs(query, keep_blank_values=True)
-        excluded, verbose = parameters.get("exclude", []), "verbose" in parameters
+        excluded = parameters.get("exclude", [])
+        verbose = "verbose" in parameters
         match path.split("/"):
             case ["", first, *_] if first not in PUBLIC_PATHS:
                 return None
@@ -151,7 +152,8 @@ class Probes:
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:
-    report, errors = "", []
+    report = ""
+    errors = []
     for name, check in checks.items():
         try:
             await check()

@@ -45,17 +45,10 @@ class Service:
             return DEFAULT_LIMIT
 
     async def run(self) -> None:
-        """Run until cancelled. Raise `LeaseLost` if a newer copy takes this one's name."""
-        async with (
-            self._config,
-            self._group.join(self.address, member_id=self.name) as member,
-            asyncio.TaskGroup() as group,
-        ):
-            jobs = self._follow_peers(), self._follow_leader(), self._campaign(), self._report()
-            tasks = [group.create_task(job) for job in jobs]
-            await member.wait_until_lost()
-            for task in tasks:
-                task.cancel()
+        """Run until cancelled."""
+        async with self._config, self._group.join(self.address, member_id=self.name), asyncio.TaskGroup() as group:
+            for job in (self._follow_peers, self._follow_leader, self._campaign, self._report):
+                group.create_task(job())
 
     async def _follow_peers(self) -> None:
         async for peers in self._group.watch():

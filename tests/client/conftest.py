@@ -12,6 +12,7 @@ from tests.client.etcd import etcd
 from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.threaded import InProcessCluster
+from tests.waiting import WAIT_S
 
 
 @pytest.fixture(scope="package", autouse=True)
@@ -75,3 +76,9 @@ def client(request, endpoint) -> Iterator:
 def cli(monkeypatch, server) -> CliRunner:
     """Return a `kv-client` runner that targets `server`."""
     return CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)
+
+
+@pytest.fixture
+def patient_short_waits(monkeypatch) -> None:
+    """Keep a short `wait_for` on the real clock from taking a busy machine for an outage."""
+    monkeypatch.setattr("kvclient.recipes.informer._SHORTEST_TIMEOUT_S", WAIT_S)

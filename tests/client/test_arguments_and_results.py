@@ -299,6 +299,7 @@ def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
         assert not kv.get("k").lease
 
 
+@pytest.mark.usefixtures("patient_short_waits")
 def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
     with pytest.raises(DeadlineExceeded, match="0 of 1 members"):
         kv.group("g").wait_for(1, timeout=0)

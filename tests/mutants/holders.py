@@ -7,7 +7,7 @@ from typing import Final
 
 from kvclient.api.lease import AsyncLeaseHolder, KeepAlive
 from kvclient.recipes.group import AsyncGroupMember
-from kvclient.recipes.locks import AsyncLeadership, AsyncLock
+from kvclient.recipes.locks import AsyncLeadership, AsyncLock, _is_contender
 from kvclient.recipes.semaphore import _Permit
 
 from tests.mutants.mutant import Edit, Mutant
@@ -25,7 +25,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a holder be passed as soon as its key is overwritten",
-        Edit(AsyncLock._contenders, "kv.version > 1", "False"),
+        Edit(_is_contender, "kv.version > 1", "False"),
         test="tests/client/recipes/test_locks.py::test_overwritten_key_blocks_others_until_its_lease_ends",
     ),
     Mutant(

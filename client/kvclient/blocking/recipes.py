@@ -216,9 +216,8 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
 class GroupMember(LeaseHolder):
     """A membership, returned by `Group.join`.
 
-    If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. It gives
-    up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`. After it has left,
-    `acquire` joins again.
+    If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. If a
+    newer member has taken its id, it waits until that one leaves. After a release, `acquire` joins again.
     """
 
     _inner: AsyncGroupMember
@@ -234,7 +233,7 @@ class GroupMember(LeaseHolder):
         return self._inner.is_held
 
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
+        """Wait until this member is released or its client closed. Return False after `timeout`, unless it is None."""
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
 
@@ -257,7 +256,7 @@ class Group(Blocking[AsyncGroup[V]]):
         Args:
             data: What the other members see, in the client's `values` format.
             member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire.
+                process need not wait for its old lease to expire. If it is still alive, it rejoins once the id is free.
         """
         member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
         member.acquire()
@@ -281,10 +280,10 @@ class Group(Blocking[AsyncGroup[V]]):
         barrier thus opens for all who were there together, even if some have left before the others look.
 
         Args:
-            timeout: How long to wait: 0 not at all, and None without limit.
+            timeout: How long to wait: 0 not at all, and None without limit. The cluster gets at least 1 s to answer.
 
         Raises:
-            DeadlineExceeded: If there are still too few members after `timeout`.
+            DeadlineExceeded: If too few members have been seen after `timeout`, as in an outage.
         """
         return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
 
@@ -302,8 +301,9 @@ class Mirror(MirrorBase[V]):
     If the `values` format rejects a value, its key keeps the last good one, and `error` names it. A key that has had no
     good value is not listed, and reading it raises `UndecodableValue`.
 
-    After a compaction or a restore from backup, the mirror lists the keys again. In a forked child it starts with the
-    parent's contents and resumes updating at the first read. It runs until it or its client is closed.
+    After a compaction or a restore from backup, the mirror lists the keys again. So does the first read in a forked
+    child. If the cluster does not answer within 1 s, that read gives the parent's contents, and `error` says why.
+    The mirror runs until it or its client is closed.
     """
 
     def __init__(self, inner: AsyncMirror[V], run: Runner) -> None:
@@ -341,3 +341,4 @@ class Mirror(MirrorBase[V]):
         except ClientClosed:
             if self._updater.snapshot is None:
                 raise
+            self._updater.informer.is_closed = True

@@ -47,7 +47,7 @@ def join(
 
     COMMAND receives the member's id in KV_MEMBER_ID. Without COMMAND, prints that id and stays until interrupted.
     Exits with COMMAND's exit code. A member whose lease or key is lost rejoins, and COMMAND keeps running. If another
-    has taken its id, the exit code is 3. COMMAND is then stopped, in the same way as by kv-client lock.
+    has taken its id, it rejoins when that one has left.
 
     On SIGTERM, the member leaves the group first. COMMAND then gets the signal, and takes as long as it needs.
 

@@ -12,14 +12,15 @@ from typing import Any, Final, Generic, Self
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.lease import AsyncLeaseHolder, Use
+from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, Code, DeadlineExceeded, KvError, LeaseLost, OutOfRange
 from kvclient.model.arguments import Duration, to_wait_s
-from kvclient.model.keys import Text, to_printable
+from kvclient.model.keys import Text, single_key, to_printable
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_kv, encode_value
-from kvclient.recipes.informer import AsyncObserver, Entries, Informer
+from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_timeout_s
 from kvclient.recipes.locks import reserved_range
 
 logger = logging.getLogger(__name__)
@@ -63,7 +64,7 @@ class AsyncGroup(Generic[V]):
         Args:
             data: What the other members see, in the client's `values` format.
             member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire.
+                process need not wait for its old lease to expire. If it is still alive, it rejoins once the id is free.
         """
         if member_id and "/" in member_id:
             raise ValueError(f"the member id {member_id!r} contains '/', which separates the names of nested groups")
@@ -80,7 +81,7 @@ class AsyncGroup(Generic[V]):
     def watch(self) -> AsyncObserver[dict[str, V]]:
         """Return an iterator over the result of `members`, now and after each change."""
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
-        return AsyncObserver(informer, _data_by_id, leader_only=False)
+        return AsyncObserver(informer, _data_by_id)
 
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
@@ -89,37 +90,52 @@ class AsyncGroup(Generic[V]):
         barrier thus opens for all who were there together, even if some have left before the others look.
 
         Args:
-            timeout: How long to wait: 0 not at all, and None without limit.
+            timeout: How long to wait: 0 not at all, and None without limit. The cluster gets at least 1 s to answer.
 
         Raises:
-            DeadlineExceeded: If there are still too few members after `timeout`.
+            DeadlineExceeded: If too few members have been seen after `timeout`, as in an outage.
         """
         return await self._wait_for(count, to_wait_s(timeout), caller=asyncio.current_task())
 
     async def _wait_for(self, count: int, timeout_s: float | None, *, caller: object) -> dict[str, V]:
         arrival = next((member for member, owner in self._arrivals.items() if owner == caller), None)
+        since = 0 if arrival is None else arrival._joined_revision
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
         try:
-            await informer.load(0 if arrival is None else arrival._joined_revision)
-        except OutOfRange:  # a compaction or a restore has discarded that revision
-            await informer.load()
-        try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while len(informer.entries.by_arrival()) < count:
-                        await informer.advance(coalesce=False)
+                async with asyncio.timeout(None if timeout_s is None else request_timeout_s(timeout_s)):
+                    await _follow_until(informer, count, since=since, timeout_s=timeout_s)
         finally:
             await informer.close()
         members = _data_by_id(informer.entries.by_arrival())
-        if len(members) < count and arrival is not None:
-            members = await self.members()  # a short wait ends before the watch has caught up with the present
+        if not informer.listed_revision:
+            raise self._timeout_error(f"could not be listed within {timeout_s} s; check that the cluster is reachable")
         if len(members) < count:
-            message = f"{to_printable(self._range.key)} has {len(members)} of {count} members after {timeout_s} s"
-            endpoint = self._connections.context.endpoints[0]
-            raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
+            raise self._timeout_error(f"has {len(members)} of {count} members after {timeout_s} s")
         if arrival is not None:
             self._arrivals.pop(arrival, None)
         return members
+
+    def _timeout_error(self, problem: str) -> DeadlineExceeded:
+        message = f"{to_printable(self._range.key)} {problem}"
+        endpoint = self._connections.context.endpoints[0]
+        return DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
+
+
+async def _follow_until(informer: Informer[Any], count: int, *, since: int, timeout_s: float | None) -> None:
+    """Advance from the revision `since`, or for 0 from the latest, to the first one that has `count` entries."""
+    try:
+        await informer.load(since)
+    except OutOfRange:  # a compaction or a restore has discarded that revision
+        await informer.load()
+    try:
+        async with asyncio.timeout(timeout_s):
+            while len(informer.entries.by_arrival()) < count:
+                await informer.advance(coalesce=False)
+    except TimeoutError:
+        if since:  # a short wait ends before the watch has caught up with the present
+            await informer.watch.close()
+            await informer.load()
 
 
 class AsyncGroupMember(AsyncLeaseHolder):
@@ -135,7 +151,6 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._data = data
         self._joined_revision = self._written_revision = 0  # of the first and the latest put of its key
         self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
-        self._loss: LeaseLost | None = None  # set if it has given up
         self._reminder = Reminder("join() was never awaited or entered, so this client did not join the group")
 
     @property
@@ -157,16 +172,16 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return self
 
     def loss_error(self) -> LeaseLost | None:
-        """Return the reason that this member could not rejoin, or None."""
-        if self._loss is not None or self._rejoiner is None or self._connections.is_running(self._rejoiner):
-            return self._loss
-        return super().loss_error()  # the client was closed
+        """Return None, because a member rejoins after any loss, unless its client has been closed."""
+        if self._rejoiner is None or self._connections.is_running(self._rejoiner):
+            return None
+        return super().loss_error()
 
     def _held_until(self) -> float:
         return math.inf if self.loss_error() is None else 0.0  # a member excludes nobody, so its work may go on
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
+        """Wait until this member is released or its client closed. Return False after `timeout`, unless it is None."""
         self._connections.check_loop()
         if self._require_keep_alive().is_inherited or self._rejoiner is None:
             return True
@@ -174,7 +189,6 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     async def _start(self, use: Use) -> None:
         self._reminder.dismiss()
-        self._loss = None
         keep_alive = await self._start_lease()
         call = calls.put(self._key, self._data, keep_alive.lease_id)
         result = await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)
@@ -186,26 +200,19 @@ class AsyncGroupMember(AsyncLeaseHolder):
     async def _rejoin_when_lost(self) -> None:
         name = to_printable(self._key)
         with suppress(asyncio.CancelledError, ClientClosed):  # a stored exception would keep the client alive
-            while self._loss is None:
-                await (keep_alive := self._require_keep_alive()).stopped.wait()
-                loss = keep_alive.lease_lost_error()
-                logger.warning("rejoining the group as %s: %s", name, loss)
+            while True:
+                keep_alive = self._require_keep_alive()
+                await keep_alive.stopped.wait()
+                logger.warning("rejoining the group as %s: %s", name, keep_alive.lease_lost_error())
                 await keep_alive.stop(self._timeout_s)
-                if await self._rejoin({keep_alive.lease_id}):
-                    logger.warning("rejoined the group as %s", name)
-                else:
-                    logger.warning("not rejoining the group as %s, because another member has taken that id", name)
-                    self._loss = loss
-                    await self._require_keep_alive().stop(self._timeout_s)
+                await self._rejoin({keep_alive.lease_id})
+                logger.warning("rejoined the group as %s", name)
 
-    async def _rejoin(self, own_leases: set[int]) -> bool:
-        """Put the key on a new lease, retrying until that succeeds. Return False if it belongs to another member."""
+    async def _rejoin(self, own_leases: set[int]) -> None:
+        """Put the key on a new lease, retrying until that succeeds."""
         while True:
             try:
-                kv = await self._connections.run_unary(calls.get(self._key), self._timeout_s)
-                # A key without a lease was edited by hand, and an older one has come back with a backup.
-                if kv and kv.lease and kv.lease not in own_leases and kv.mod_revision > self._written_revision:
-                    return False
+                kv = await self._wait_until_id_is_free(own_leases)
                 if not self._require_keep_alive().is_held:
                     await self._start_lease()
                 own_leases.add(self.lease_id)
@@ -214,12 +221,30 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 if (result := await self._connections.run_unary(calls.transaction(txn), self._timeout_s)).succeeded:
                     self._written_revision = result.revision
                     self._require_keep_alive().follow(self._key)
-                    return True
+                    return
             except ClientClosed:
                 raise
             except KvError as error:
                 logger.info("cannot rejoin the group as %s yet: %s", to_printable(self._key), error)
             await asyncio.sleep(_REJOIN_INTERVAL_S)
+
+    async def _wait_until_id_is_free(self, own_leases: set[int]) -> KeyValue | None:
+        """Wait while a newer member has this one's key. Return what is left of the key, for this one to replace."""
+        key_range = single_key(self._key)
+        while True:
+            found = await self._connections.run_unary(calls.range_(key_range), self._timeout_s)
+            kv = next(iter(found), None)
+            # A key without a lease was edited by hand, and an older one has come back with a backup.
+            if kv is None or kv.lease in {0, *own_leases} or kv.mod_revision <= self._written_revision:
+                return kv
+            logger.warning("another member has taken the id %s; waiting until it leaves", to_printable(self._key))
+            await self._require_keep_alive().stop(self._timeout_s)
+            cursor = WatchCursor(key_range, start_revision=found.revision + 1, prev_kv=False)
+            watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+            try:
+                await watch.next()
+            finally:
+                await watch.close()
 
     async def _release(self) -> None:
         self._group._arrivals.pop(self, None)

@@ -24,6 +24,12 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 _RETRY_DELAY_RANGE_S: Final = (0.1, 1.0)  # random, so that many processes do not all list at once
+_SHORTEST_TIMEOUT_S: Final = 1.0
+
+
+def request_timeout_s(wait_s: float | None) -> float:
+    """Return how long a caller that waits for `wait_s` gives the cluster to answer. Even a wait of 0 must ask once."""
+    return math.inf if wait_s is None else max(wait_s, _SHORTEST_TIMEOUT_S)
 
 
 def to_name(key: Text) -> str:
@@ -96,7 +102,7 @@ class Informer(Generic[V]):
         self.watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self.timeout_s)
         cursor.cluster_id = self.cluster_id
 
-    async def load(self, revision: int = 0) -> None:
+    async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf) -> None:
         """List the keys at `revision`, or for 0 at the latest. The first time, all pages share one timeout."""
         started_at = clock()
         previous = self.watch
@@ -105,7 +111,7 @@ class Informer(Generic[V]):
         kvs: list[KeyValue] = []
         cluster_id = 0  # any cluster may serve the first page, but the rest must come from the same one
         while scan.next_page_call is not None:
-            timeout_s = min(self.timeout_s, remaining_s(deadline, clock()))
+            timeout_s = min(self.timeout_s, page_timeout_s, remaining_s(deadline, clock()))
             page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
             revision = revision or page.revision
             cluster_id = self._connections.context.cluster.id
@@ -134,11 +140,15 @@ class Informer(Generic[V]):
                     event = self.watch.next_nowait() if coalesce or self.watch.revision < event.revision else None
                 break
             except KvError as error:  # an outage, a compaction or a restore
-                await self.watch.close()
-                if not self.listed_revision or isinstance(error, ClientClosed | PermissionDenied | Unauthenticated):
-                    raise
-                await self.back_off(error)
+                await self.recover_from(error)
         return not self.is_closed
+
+    async def recover_from(self, error: KvError) -> None:
+        """Have the keys listed again after a pause, or raise `error` if it is one that `advance` reports."""
+        await self.watch.close()
+        if not self.listed_revision or isinstance(error, ClientClosed | PermissionDenied | Unauthenticated):
+            raise error
+        await self.back_off(error)
 
     async def back_off(self, error: KvError) -> None:
         """Record a failure, and wait before the next attempt."""
@@ -154,28 +164,32 @@ class Informer(Generic[V]):
         await self.watch.close()
 
 
+def _versions(kvs: list[KeyValue[Any]]) -> list[tuple[bytes, int]]:
+    return [(kv.key, kv.mod_revision) for kv in kvs]
+
+
 class AsyncObserver(AsyncIterator[T], Generic[T]):
     """The asyncio version of `Observer`."""
 
-    def __init__(self, informer: Informer[Any], view: Callable[[list[KeyValue[Any]]], T], *, leader_only: bool) -> None:
+    def __init__(self, informer: Informer[Any], view: Callable[[list[KeyValue[Any]]], T]) -> None:
         self._informer = informer
         self._view = view
-        self._leader_only = leader_only
         self._reported: list[tuple[bytes, int]] | None = None
 
     async def __anext__(self) -> T:
-        informer = self._informer
-        while await informer.advance(coalesce=self._leader_only):
-            kvs = informer.entries.by_arrival()[: 1 if self._leader_only else None]
-            versions = [(kv.key, kv.mod_revision) for kv in kvs]
-            if versions == self._reported:
-                continue
-            if self._leader_only and informer.watch.revision > informer.listed_revision:
-                await informer.watch.close()  # list again, so that a slow consumer is not sent to a former leader
-                continue
-            self._reported = versions
-            return self._view(kvs)
+        kvs = await self._next_change()
+        self._reported = _versions(kvs)
+        return self._view(kvs)
+
+    async def _next_change(self) -> list[KeyValue[Any]]:
+        while await self._informer.advance(coalesce=False):
+            kvs = self._informer.entries.by_arrival()
+            if self._is_change(kvs):
+                return kvs
         raise StopAsyncIteration
+
+    def _is_change(self, kvs: list[KeyValue[Any]]) -> bool:
+        return _versions(kvs) != self._reported
 
     async def close(self) -> None:
         """End the iteration, also for a thread or task that is waiting for a change."""

@@ -13,9 +13,8 @@ import logging
 import math
 import os
 import re
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from types import EllipsisType
 from typing import Any, Generic, Self
 
@@ -41,12 +40,13 @@ from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_byt
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
-from kvclient.model.values import Codec, decode_kv, encode_value
+from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
 logger = logging.getLogger(__name__)
 
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")  # 63 random bits; a shorter number is more likely the name of data
+_LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
 
 def reserved_range(name: Text, namespace: bytes) -> KeyRange:
@@ -56,8 +56,30 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
     return prefix_range(namespace + to_bytes(name) + b"/")
 
 
-def _as_contender(queue: KeyRange, kv: KeyValue) -> KeyValue | None:
-    return kv if kv.lease and kv.key == queue.key + b"%x" % kv.lease else None
+def _is_intact(queue: KeyRange, kv: KeyValue) -> bool:
+    """Return whether a key is attached to the lease that it is named after, so that it is deleted when that ends."""
+    return kv.lease != 0 and kv.key == queue.key + b"%x" % kv.lease
+
+
+async def _is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue) -> bool:
+    """Decide whether a key has a place in the queue. Waiters and observers all ask here, and so agree on who holds.
+
+    A contender whose key was overwritten may not know yet. It keeps its place until its lease ends.
+    """
+    if _is_intact(queue, kv):
+        return True
+    name = kv.key.removeprefix(queue.key)
+    if kv.version > 1 and _LEASE_ID.fullmatch(name):
+        lease = await connections.run_unary(time_to_live_call(int(name, 16), keys=False), None)
+        return lease is not None
+    return False
+
+
+async def _first_contender(connections: ConnectionManager, queue: KeyRange, kvs: Iterable[KeyValue]) -> KeyValue | None:
+    for kv in kvs:
+        if await _is_contender(connections, queue, kv):
+            return kv
+    return None
 
 
 def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
@@ -81,7 +103,7 @@ def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tupl
 async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyValue | None:
     for limit in (1, 0):  # all keys are needed only if the first is not a contender
         response = await connections.run_unary(_by_create_revision(queue, "ASCEND", limit=limit), None)
-        holder = next((kv for kv in response if _as_contender(queue, kv)), None)
+        holder = await _first_contender(connections, queue, response)
         if holder is not None or not response.more:
             break
     return holder
@@ -277,18 +299,13 @@ class AsyncLock(AsyncLeaseHolder):
         raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
 
     async def _contenders(self, kvs: Sequence[KeyValue]) -> list[KeyValue]:
-        """Select the contenders. One whose key was overwritten may not know yet, and counts until its lease ends."""
+        """Select the contenders, and warn of other keys that do not belong to a nested name."""
         contenders = []
         strays = []
         for kv in kvs:
-            name = kv.key.removeprefix(self._queue.key)
-            is_contender = _as_contender(self._queue, kv) is not None
-            if not is_contender and kv.version > 1 and _LEASE_ID.fullmatch(name):
-                call = time_to_live_call(int(name, 16), keys=False)
-                is_contender = await self._connections.run_unary(call, None) is not None
-            if is_contender:
+            if await _is_contender(self._connections, self._queue, kv):
                 contenders.append(kv)
-            elif b"/" not in name:
+            elif b"/" not in kv.key.removeprefix(self._queue.key):
                 strays.append(kv.key)
         if strays:
             logger.warning("ignoring %s, which is not a contender; keep data elsewhere", to_printable(strays[0]))
@@ -300,7 +317,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
         """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
-        if not all(_as_contender(self._queue, kv) for kv in blockers):  # no event will tell of the end of its lease
+        if not all(_is_intact(self._queue, kv) for kv in blockers):  # no event will tell of the end of its lease
             deadline = min(deadline, clock() + CLOCK_CHECK_S)
         keys = [kv.key for kv in blockers]
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
@@ -318,6 +335,41 @@ class AsyncLock(AsyncLeaseHolder):
     def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
         message = f"{to_printable(to_bytes(self._name))}: {message}"
         return kind(code=code, message=message, endpoint=self._connections.context.endpoints[0])
+
+
+class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
+    """Reports only the first contender of a queue."""
+
+    def __init__(
+        self, connections: ConnectionManager, queue: KeyRange, decode: Callable[[KeyValue | None], KeyValue[V] | None]
+    ) -> None:
+        informer = Informer(connections, Entries(queue.key, lambda kv: kv))
+        super().__init__(informer, lambda kvs: decode(kvs[0] if kvs else None))
+        self._connections = connections
+        self._queue = queue
+
+    async def _next_change(self) -> list[KeyValue]:
+        informer = self._informer
+        while await informer.advance(coalesce=True):
+            try:
+                leader = await _first_contender(self._connections, self._queue, informer.entries.by_arrival())
+            except KvError as error:
+                await informer.recover_from(error)
+                continue
+            except asyncio.CancelledError:
+                await informer.watch.close()  # the next call must not wait for another event before it looks
+                raise
+            kvs = [] if leader is None else [leader]
+            must_poll = leader is not None and not _is_intact(self._queue, leader)  # its lease ends without an event
+            if must_poll:
+                await informer.watch.close()
+            if self._is_change(kvs):
+                if informer.watch.revision <= informer.listed_revision:
+                    return kvs
+                await informer.watch.close()  # list again, so that a slow consumer is not sent to a former leader
+            elif must_poll:
+                await asyncio.sleep(CLOCK_CHECK_S)
+        raise StopAsyncIteration
 
 
 class AsyncElection(Generic[V]):
@@ -358,11 +410,16 @@ class AsyncElection(Generic[V]):
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """
-        informer = Informer(self._connections, Entries(self._queue.key, partial(_as_contender, self._queue)))
-        return AsyncObserver(informer, lambda kvs: self._decode(kvs[0] if kvs else None), leader_only=True)
+        return _LeaderObserver(self._connections, self._queue, self._decode)
 
     def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
-        return None if kv is None else decode_kv(self._values, strip_namespace(kv, self._namespace))
+        if kv is None:
+            return None
+        kv = strip_namespace(kv, self._namespace)
+        try:
+            return decode_kv(self._values, kv)
+        except UndecodableValue:  # someone has overwritten the key, which must not end every observer
+            return decode_kv(_LENIENT_TEXT, kv)
 
 
 class AsyncLeadership(AsyncLock, Generic[V]):

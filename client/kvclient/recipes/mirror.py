@@ -14,14 +14,15 @@ from typing import Any, Final, Generic, Self, cast
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.process import reset_clients_if_forked
 from kvclient.api.history import Moment, to_revision
 from kvclient.api.lease import clock
-from kvclient.errors import ClientClosed, KvError
+from kvclient.errors import ClientClosed, Code, KvError, Unavailable
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
 from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
-from kvclient.recipes.informer import Entries, Informer, to_name
+from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
 
 CHECK_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.005
@@ -78,18 +79,34 @@ class MirrorUpdater(Generic[V]):
         self._connections = connections
         self._interval_s = interval_s
         self._tasks: list[asyncio.Task[None]] = []
+        self._catching_up: asyncio.Task[None] | None = None
 
     @property
     def needs_start(self) -> bool:
         """Whether the mirror is open but not being updated: it is new, or was inherited through a fork."""
         return not (self.informer.is_closed or (self._tasks and self._connections.is_running(self._tasks[0])))
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether a reader should wait for `start`, because the contents are missing or of any age."""
+        reset_clients_if_forked()
+        return self.needs_start or self._connections.is_running(self._catching_up)
+
+    @property
+    def error(self) -> KvError | None:
+        """Why the contents may be out of date, or None."""
+        if self.snapshot is not None and self.is_starting:
+            message = "the mirror has not caught up since a fork or the end of its event loop; await it first"
+            return Unavailable(code=Code.UNAVAILABLE, message=message, endpoint=self._connections.context.endpoints[0])
+        return self.informer.error
+
     async def start(self) -> None:
-        """List the keys if this is the first call, and keep them current from now on."""
+        """List the keys unless they are being updated, and keep them current from now on."""
         if self.snapshot is None and not self.informer.is_closed:
             await self.informer.load()
             self._publish()
         self.resume()
+        await self._wait_until_caught_up()
 
     def resume(self) -> None:
         """Start the background tasks unless they are running."""
@@ -97,6 +114,8 @@ class MirrorUpdater(Generic[V]):
             self.informer.watch_after(self.informer.watch.revision)  # the old one may belong to a closed event loop
             steps = partial(self.informer.advance, coalesce=True), self._confirm
             try:
+                if self._tasks:  # they have stopped, and nobody knows for how long
+                    self._catching_up = self._connections.spawn(self._catch_up())
                 self._tasks = [self._connections.spawn(self._repeat(step)) for step in steps]
             except ClientClosed:
                 self.informer.is_closed = True
@@ -105,13 +124,17 @@ class MirrorUpdater(Generic[V]):
         """Stop the background tasks."""
         self._connections.check_loop()
         self.informer.is_closed = True
-        if running := [task for task in self._tasks if self._connections.is_running(task) and task.cancel()]:
+        running = [task for task in (*self._tasks, self._catching_up) if task and self._connections.is_running(task)]
+        for task in running:
+            task.cancel()
+        if running:
             await self.informer.close()
             await asyncio.wait(running)
 
     async def wait_for(self, revision: Moment, timeout_s: float | None) -> bool:
         """Return whether the contents reach `revision` in time. Polls, as an `asyncio.Event` breaks after a fork."""
-        revision = await to_revision(self._connections, revision, self.informer.timeout_s)
+        lookup_timeout_s = min(self.informer.timeout_s, request_timeout_s(timeout_s))
+        revision = await to_revision(self._connections, revision, lookup_timeout_s)
         await self.start()
         deadline = math.inf if timeout_s is None else clock() + timeout_s
         while self.snapshot is None or self.snapshot.revision < revision:
@@ -122,9 +145,23 @@ class MirrorUpdater(Generic[V]):
             await asyncio.sleep(_POLL_INTERVAL_S)
         return True
 
+    async def _catch_up(self) -> None:
+        """List the keys again. Readers wait for this, so give up soon if the cluster does not answer."""
+        with suppress(asyncio.CancelledError):  # for the same reason as in `_repeat`
+            try:
+                await self.informer.load(page_timeout_s=request_timeout_s(0))
+                self._publish()
+            except KvError as error:
+                self.informer.error = copy(error)
+
+    async def _wait_until_caught_up(self) -> None:
+        if self._catching_up is not None and self._connections.is_running(self._catching_up):
+            await asyncio.wait([self._catching_up])
+
     async def _repeat(self, step: Callable[[], Awaitable[object]]) -> None:
         # A task that ends with an exception stores its traceback, which would keep the connections alive.
         with suppress(asyncio.CancelledError):
+            await self._wait_until_caught_up()
             while not self.informer.is_closed:
                 try:
                     await step()
@@ -176,7 +213,7 @@ class MirrorBase(Mapping[str, V]):
         Raises:
             RuntimeError: If the mirror has not been started.
         """
-        if self._updater.needs_start:
+        if self._updater.is_starting:
             self._start()
         if self._updater.snapshot is None:
             raise RuntimeError("the mirror has not been started; use async with or await")
@@ -200,9 +237,10 @@ class MirrorBase(Mapping[str, V]):
     @property
     def error(self) -> KvError | UndecodableValue | None:
         """Why the mirror is failing to update itself, or else a key's value, or None. It keeps trying."""
-        snapshot = self._updater.snapshot
-        bad_values = () if snapshot is None else snapshot._errors.values()  # noqa: SLF001
-        return self._updater.informer.error or cast("UndecodableValue | None", next(iter(bad_values), None))
+        if self._updater.snapshot is None:
+            return None
+        bad_values = self.snapshot()._errors.values()  # noqa: SLF001
+        return self._updater.error or cast("UndecodableValue | None", next(iter(bad_values), None))
 
     def __getitem__(self, key: Text) -> V:
         return self.snapshot()[key]
@@ -229,7 +267,11 @@ class MirrorBase(Mapping[str, V]):
 
 
 class AsyncMirror(MirrorBase[V]):
-    """The asyncio version of `Mirror`. Start it with `async with` or `await`; reads need no `await`."""
+    """The asyncio version of `Mirror`. Start it with `async with` or `await`; reads need no `await`.
+
+    In a forked child or on a new event loop, await it again. A read cannot wait, so until the mirror has caught up it
+    gives the old contents, and `error` says so.
+    """
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()

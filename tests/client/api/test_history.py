@@ -279,6 +279,7 @@ def test_moments_are_times_or_durations_and_errors_name_the_span(address):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_short_waits")
 def test_a_time_is_accepted_wherever_a_revision_is(connect, address):
     client = connect(address)
     first, second, third = put_apart(client, "1", "2", "3")

@@ -139,16 +139,23 @@ def test_all_processes_end_during_an_outage(start_job, cluster, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("holder", ["lock", "elect"])
 def test_all_processes_end_when_the_key_is_taken_away(start_job, client, tmp_path, holder):
     process = start_job(holder, SHORT_TTL_S)
-    if holder == "group":
-        client.group("x", LONG_TTL_S).join(member_id="a")
-    else:
-        client.delete("x/", prefix=True)
+    client.delete("x/", prefix=True)
     assert process.wait(WAIT_S) == ExitCode.FAILED
     assert not is_job_running(tmp_path)
     assert "was deleted or replaced" in process.stderr.read()
+
+
+@pytest.mark.slow
+def test_command_of_a_replaced_member_runs_on_and_is_listed_again(start_job, client, tmp_path):
+    process = start_job("group", SHORT_TTL_S)
+    group = client.group("x", LONG_TTL_S)
+    with group.join("new", member_id="a"):
+        assert "x/a" in process.stderr.readline()
+    block_until(lambda: group.members() == {"a": b"me"})
+    assert is_job_running(tmp_path)
 
 
 @pytest.mark.slow

@@ -108,6 +108,29 @@ async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
             await asyncio.wait_for(client.update("k", lambda _: asyncio.sleep(FOREVER_S), timeout=0.2), WAIT_S)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("wait_s", [0, 1, 3])
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_wait_for_members_ends_in_time_at_any_step(client, monkeypatch, wait_s, is_member):
+    async with client:
+        group = client.group("g", ttl=FOREVER_S)
+        if is_member:
+            await group.join()
+        for requests in range(4):
+            with monkeypatch.context() as patch:
+                begin_outage(patch, after_requests=requests)
+                with pytest.raises(DeadlineExceeded):
+                    async with asyncio.timeout(max(wait_s, 1) + 0.1):
+                        await group.wait_for(2, timeout=wait_s)
+
+
+async def test_mirror_looks_up_a_time_within_the_timeout_of_the_wait(client, monkeypatch):
+    async with client, client.mirror("") as mirror, asyncio.timeout(1.1):
+        begin_outage(monkeypatch, after_requests=0)
+        with pytest.raises(Unavailable):
+            await mirror.wait_for("0s", timeout=1)
+
+
 async def test_member_that_does_not_wait_sees_those_who_joined_after_it(client):
     async with client:
         group = client.group("g")

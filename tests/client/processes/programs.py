@@ -170,6 +170,25 @@ def inherited_mirror_is_updated_in_both_processes():
 
 
 @scenario
+def first_reads_of_an_inherited_mirror_are_current():
+    from concurrent.futures import ThreadPoolExecutor
+
+    from kvclient.recipes import informer
+
+    def child():
+        revision = client.put("c/k", str(os.getpid())).revision
+        client.maintenance.compact(revision)
+        with ThreadPoolExecutor(4) as pool:
+            assert set(pool.map(mirror.get, "kkkk")) == {b"%d" % os.getpid()}
+        assert mirror.error is None
+
+    informer._SHORTEST_TIMEOUT_S = WAIT_S  # a busy machine is not an outage
+    client = connect()
+    with client.mirror("c/") as mirror:
+        in_child(child)
+
+
+@scenario
 def fork_while_other_threads_make_calls():
     def work():
         while not done.is_set():

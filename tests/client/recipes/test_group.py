@@ -4,9 +4,10 @@ import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import permutations
 
 import pytest
-from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, LeaseLost, NotFound
+from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, NotFound
 
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S, block_until, until
@@ -61,6 +62,7 @@ def test_barrier_opens_for_a_member_that_looks_late(endpoint) -> None:
             assert len(group.wait_for(3, timeout=WAIT_S)) == 3
 
 
+@pytest.mark.usefixtures("patient_short_waits")
 async def test_asyncio_group(endpoint) -> None:
     async with AsyncClient(endpoint) as client:
         group = client.group("web")
@@ -100,8 +102,7 @@ async def test_member_rejoins_after_an_outage_unless_replaced(virtual_cluster: V
         await until(lambda: member.is_held)
         await asyncio.sleep(10)  # the old leases end
         assert await group.members() == {"a": b"data", "b": b"new"}
-        assert await old.wait_until_lost(timeout=0)
-        assert isinstance(old.loss_error(), LeaseLost)
+        assert not old.is_held
     assert await group.members() == {"b": b"new"}
     assert [record.args[0] for record in caplog.records if record.name == "kvclient.recipes.group"].count("web/a") >= 2
 
@@ -136,3 +137,20 @@ async def test_member_repairs_its_edited_key(virtual_cluster) -> None:
         await client.put("web/a", "edited")
         assert not await member.wait_until_lost(timeout=2)
         assert await client.group("web").members() == {"a": b"mine"}
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+async def test_id_is_listed_for_as_long_as_any_of_its_copies_lives(virtual_cluster) -> None:
+    client = virtual_cluster.client()
+    group = client.group("web", ttl=3)
+    for order_of_leaving in permutations([b"old", b"new", b"newest"]):
+        copies = {data: await group.join(data, member_id="a") for data in (b"old", b"new", b"newest")}
+        for leaver in order_of_leaving:
+            await asyncio.sleep(2)
+            listed = await client.get("web/a")
+            assert [data for data, member in copies.items() if member.is_held] == [listed.value]
+            await asyncio.sleep(2)
+            assert await client.get("web/a") == listed, "the copies take the id from each other"
+            await copies.pop(leaver).release()
+        assert await client.list_leases() == ()

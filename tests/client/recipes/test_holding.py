@@ -12,7 +12,7 @@ import asyncio
 import math
 import random
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ TTL_S = 6
 RENEWAL_S = TTL_S / 3
 ROUND_TRIPS_S = 0.3
 RECOVERY_S = 3 * TTL_S  # after a fault: for a lost renewal to arrive, its lease to expire, and the next holder to learn
+REJOIN_S = 1  # the pause of a member that has lost a race for its id
 CHECK_S = 0.25
 NAMES = {"lease": "", "lock": "a", "leader": "a", "semaphore": "s", "reader": "rw", "writer": "rw", "member": "g"}
 
@@ -287,8 +288,9 @@ class History:
                     wrong["deposed but unaware", worker.kind, lease] = RENEWAL_S if is_calm else TTL_S
             elif worker.held is not None and not worker.held.is_held:
                 assert self.may_lose(worker), f"{worker} has lost without a cause"
-                if is_calm and worker.kind == "member" and not worker.is_twin:
-                    wrong["has not rejoined", worker] = 0
+                is_replaced = worker.is_twin and any(kv.key == b"g/twin" for kv in kvs)
+                if is_calm and worker.kind == "member" and not is_replaced:
+                    wrong["has not rejoined", worker] = REJOIN_S if worker.is_twin else 0
 
         for worker in [worker for worker in self.workers if worker.task.done()]:
             self.workers.remove(worker)
@@ -353,7 +355,8 @@ async def test_holder_learns_within_a_renewal_interval_that_its_key_is_gone(virt
         assert not held.is_held
         assert is_blocking or kind == "member", "the block was not cancelled"
 
-    with pytest.raises(LeaseLost, match=r"its key x/.* was deleted or replaced"):
+    reports_loss = pytest.raises(LeaseLost, match=r"its key x/.* was deleted or replaced")
+    with nullcontext() if kind == "member" else reports_loss:
         await run_block(holders.create(client, kind, "x", TTL_S, is_blocking=is_blocking), be_deposed)
     assert len(await client.list_leases()) == (kind == "member")
 

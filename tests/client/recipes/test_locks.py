@@ -232,6 +232,48 @@ async def test_overwritten_key_blocks_others_until_its_lease_ends(virtual_cluste
 
 
 @pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("has_standby", [False, True])
+@pytest.mark.parametrize("edit", ["no lease", "same lease", "other lease", "delete", "recreate"])
+async def test_waiters_and_observers_agree_on_who_holds(virtual_cluster, edit, has_standby):
+    client = virtual_cluster.client()
+    election = client.election("door", ttl=600)
+    first = await election.campaign("ada")
+    standby = election.campaign("grace")
+    observed = []
+
+    async def observe() -> None:
+        async for leader in election.observe():
+            observed[:] = [leader]
+
+    async def check() -> None:
+        await asyncio.sleep(2)
+        leader = await election.leader()
+        assert observed == [leader]
+        assert standby.is_held == (leader is not None and leader.value == b"grace")
+        lock = client.lock("door")
+        assert await lock.locked() == (leader is not None)
+        assert await lock.acquire(blocking=False) == (leader is None)
+        if lock.is_held:
+            await lock.release()
+
+    async with asyncio.TaskGroup() as tasks:
+        observer = tasks.create_task(observe())
+        tasks.create_task(standby.acquire(blocking=has_standby))
+        await check()
+        if edit in ("delete", "recreate"):
+            await client.delete(first.key)
+        if edit != "delete":
+            options = {"same lease": {"lease": first.lease_id}, "other lease": {"ttl": 600}}.get(edit, {})
+            await client.put(first.key, "edited", **options)
+        await check()
+        await first.release()
+        await check()
+        assert standby.is_held == has_standby
+        observer.cancel()
+
+
+@pytest.mark.slow
 def test_close_ends_the_waits_of_other_threads(client, endpoint):
     with client.lock("door", ttl=600), ThreadPoolExecutor(10) as pool, Client(endpoint, timeout=WAIT_S) as standby:
         shared, leaders = standby.lock("door", 600), standby.election("door").observe()

@@ -140,3 +140,29 @@ def test_typo_keeps_a_good_value_that_nobody_has_read(client):
         client.put("config/limit", "10")
         assert mirror.wait_for(client.put("config/limit", "1O").revision)
         assert (mirror.get("limit", 7), mirror.error.key) == (10, b"config/limit")
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("is_outage", [False, True])
+async def test_resumed_mirror_is_current_or_soon_says_that_it_is_not(virtual_cluster, is_outage):
+    client = virtual_cluster.client(timeout=600)
+    await client.put("k", "old")
+    others = asyncio.all_tasks()
+    async with client.mirror("") as mirror:
+        for task in asyncio.all_tasks() - others:  # as when an event loop ends
+            if client._connections.is_running(task):
+                task.cancel()
+        await client.put("k", "new")
+        if is_outage:
+            await virtual_cluster.kill(1)
+        assert mirror.error is not None
+        async with asyncio.timeout(1.1):
+            await mirror
+        if is_outage:
+            assert mirror["k"] == b"old"
+            assert mirror.error is not None
+            await virtual_cluster.restart(1)
+            await until(lambda: mirror.error is None)
+        assert mirror["k"] == b"new"
+        assert mirror.error is None

@@ -116,6 +116,10 @@ class ResourceExhausted(RequestRejected):
     """A limit was exceeded: too many requests, the storage quota, or the size or cost of one request."""
 
 
+class TooExpensive(ResourceExhausted):
+    """One request would read or return too much. Retrying does not help; split the request."""
+
+
 class PlanConflict(RequestRejected):
     """Keys changed after `rollback` or `put_many` had planned its writes, so it wrote nothing."""
 

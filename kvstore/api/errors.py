@@ -1,10 +1,11 @@
 """Errors that the API returns to clients. Rejections by the state machine are in `kvstore.state.errors`.
 
-Do not reword the `etcdserver:` messages: clients match them exactly, for example to decide whether a write that
-failed with UNAVAILABLE is safe to retry.
+Do not reword the messages that are taken from etcd: clients match them exactly, for example to decide whether a write
+that failed with UNAVAILABLE is safe to retry. kvstore's own errors tell clients such things in their `details`.
 """
 
-from kvproto.status import Code
+from kvproto.error_details import ErrorDetails
+from kvproto.status import Code, Reason
 
 from kvstore.state.errors import ApiError as ApiError  # noqa: PLC0414 - part of this module's interface
 from kvstore.state.results import Rejection
@@ -35,9 +36,10 @@ class NoLeader(ApiError):
 class NotReady(ApiError):
     """The node is running but not serving. The request had no effect and is safe to retry on any node.
 
-    If the RPC can carry a write, the message must say "not proposed": that tells kvclient that it may retry the write.
     With `is_starting`, the node is busy with a step of its start that will end without anyone's help.
     """
+
+    details = ErrorDetails(Reason.NOT_PROPOSED)
 
     def __init__(self, reason: str, *, rpc_can_write: bool, is_starting: bool = False) -> None:
         self.is_starting = is_starting
@@ -53,7 +55,7 @@ class CannotApply(NotReady):
 
 
 class ClusterIdMismatch(ApiError):
-    """The request was meant for another cluster and was not executed. kvclient parses the two hexadecimal ids."""
+    """The request was meant for another cluster and was not executed."""
 
     def __init__(self, *, expected: int, actual: int) -> None:
         super().__init__(
@@ -61,6 +63,7 @@ class ClusterIdMismatch(ApiError):
             f"kvstore: cluster id changed from {expected:x} to {actual:x}: the cluster was restored from a backup or "
             "replaced; read the current state before continuing",
         )
+        self.details = ErrorDetails(Reason.CLUSTER_CHANGED, cluster_id=actual)
 
 
 class TooManyRequests(ApiError):
@@ -72,6 +75,8 @@ class TooManyRequests(ApiError):
 
 class NotProposed(ApiError):
     """The write was not proposed and never will be, so it is safe to retry."""
+
+    details = ErrorDetails(Reason.NOT_PROPOSED)
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
@@ -114,4 +119,8 @@ class Quarantined(ApiError):
 
 def write_rejection_to_error(rejection: Rejection) -> ApiError:
     """Return the error for the client of a write that the state machine rejected, or whose response is lost."""
-    return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)
+    if rejection.outcome_unknown:
+        return LeadershipLost()
+    error = ApiError(rejection.code, rejection.message)
+    error.details = ErrorDetails(rejection.reason)
+    return error

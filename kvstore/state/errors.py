@@ -6,11 +6,14 @@ etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica
 
 import sqlite3
 
-from kvproto.status import Code
+from kvproto.error_details import ErrorDetails
+from kvproto.status import Code, Reason
 
 
 class ApiError(Exception):
-    """A failed call, with the gRPC status code and message that the client receives."""
+    """A failed call, with the gRPC status code, message and details that the client receives."""
+
+    details = ErrorDetails()
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -151,9 +154,10 @@ class NoSpace(RequestRejected):
 
 
 class LimitExceeded(RequestRejected):
-    """The request would read or return too much. The message's prefix distinguishes this from gRPC's size limit."""
+    """The request would read or return too much."""
 
     code = Code.RESOURCE_EXHAUSTED
+    details = ErrorDetails(Reason.TOO_EXPENSIVE)
 
     def __init__(self, reason: str, remedy: str) -> None:
         self.message = f"etcdserver: request is too expensive: {reason}; nothing was changed; {remedy}"

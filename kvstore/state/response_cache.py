@@ -21,6 +21,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
+from kvstore.state.errors import LimitExceeded, NoSpace
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.results import (
     CommandResult,
@@ -117,9 +118,17 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
         case ["member_published"]:
             return MemberPublished(number)
         case [name, code] if name == _REJECTION_KIND:
-            return Rejection(Code[code], body.decode(), outcome_unknown=bool(number))
+            return _decode_rejection(Code[code], body.decode(), outcome_unknown=bool(number))
         case _:
             raise AssertionError(f"cached response has unknown kind {kind!r}")
+
+
+def _decode_rejection(code: Code, message: str, *, outcome_unknown: bool) -> Rejection:
+    # The cache is part of the hashed state, and has no column for the reason. `LimitExceeded` is the only rejection
+    # with a reason, and shares its code only with `NoSpace`, whose text is etcd's.
+    is_too_expensive = code is LimitExceeded.code and message != NoSpace.message
+    reason = LimitExceeded.details.reason if is_too_expensive else ""
+    return Rejection(code, message, outcome_unknown=outcome_unknown, reason=reason)
 
 
 _Span = tuple[int, int, int]

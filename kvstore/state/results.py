@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.state.errors import RequestRejected, ResponseDropped, ResponseEvicted, RetrySessionExpired
+from kvstore.state.errors import ApiError, ResponseDropped, ResponseEvicted, RetrySessionExpired
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,15 +61,18 @@ class Rejection:
     """The session does not exist. This attempt was not applied, but an earlier one may have been."""
     outcome_unknown: bool = False
     """The request may have been applied, but its response is unavailable."""
+    reason: str = ""
+    """A `Reason`, if the error has one."""
 
     @classmethod
-    def from_error(cls, error: RequestRejected) -> "Rejection":
+    def from_error(cls, error: ApiError) -> "Rejection":
         """Convert an exception to a result."""
         return cls(
             error.code,
             error.message,
             session_expired=isinstance(error, RetrySessionExpired),
             outcome_unknown=isinstance(error, ResponseEvicted | ResponseDropped),
+            reason=error.details.reason,
         )
 
 

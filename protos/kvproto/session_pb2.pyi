@@ -146,13 +146,15 @@ class ReadResponse(_message.Message):
     def __init__(self, read_id: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
 class Error(_message.Message):
-    __slots__ = ("code", "message", "session_expired", "outcome_unknown")
+    __slots__ = ("code", "message", "session_expired", "outcome_unknown", "reason")
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SESSION_EXPIRED_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     code: int
     message: str
     session_expired: bool
     outcome_unknown: bool
-    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., session_expired: bool = ..., outcome_unknown: bool = ...) -> None: ...
+    reason: str
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., session_expired: bool = ..., outcome_unknown: bool = ..., reason: _Optional[str] = ...) -> None: ...

@@ -31,3 +31,11 @@ class Code(enum.IntEnum):
     def phrase(self) -> str:
         """The name as plain words, such as "deadline exceeded"."""
         return self.name.lower().replace("_", " ")
+
+
+class Reason(enum.StrEnum):
+    """Identifies an error that etcd lacks and that clients act on. The values are stable; the errors' texts are not."""
+
+    NOT_PROPOSED = "NOT_PROPOSED"  # the request had no effect, and is safe to retry on any node
+    TOO_EXPENSIVE = "TOO_EXPENSIVE"  # the request would read or return too much, on every node
+    CLUSTER_CHANGED = "CLUSTER_CHANGED"  # the request named another cluster, and was not executed

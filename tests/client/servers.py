@@ -1,6 +1,7 @@
 """Test servers on loopback ports. They run on a background event loop so that tests can block."""
 
 import asyncio
+import base64
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -13,6 +14,7 @@ import grpc
 import grpc.aio
 import pytest
 from kvclient import DeadlineExceeded, KvError, Unavailable, UnknownOutcome
+from kvproto.error_details import ErrorDetails
 
 from kvstore.api.frontend import Frontend
 from tests.api.fake_replica import FakeReplica, etcd_methods
@@ -133,6 +135,7 @@ class Respond:
 class Reject:
     code: grpc.StatusCode
     text: str
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -165,7 +168,9 @@ class ScriptedServer:
         match step:
             case Respond(payload):
                 return payload
-            case Reject(code, text):
+            case Reject(code, text, reason):
+                if trailer := ErrorDetails(reason).to_trailer(code.value[0], text):
+                    context.set_trailing_metadata([("grpc-status-details-bin", base64.b64decode(trailer + "=="))])
                 await context.abort(code, text)
             case Hang():
                 await asyncio.Event().wait()

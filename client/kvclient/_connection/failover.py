@@ -18,7 +18,6 @@ from kvclient._connection.retry import (
     is_rejection,
     leaves_write_in_doubt,
     more_informative_failure,
-    parse_new_cluster_id,
     to_error,
 )
 from kvclient.errors import ClusterChangedUnknownOutcome, UnknownOutcome
@@ -103,7 +102,7 @@ class Failover:
         rounds = self._failure_count // len(self._endpoints)
         step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
         if step is Step.FAIL and is_rejection(failure):  # the endpoint works, so the next request starts there too
-            if self._doubt and parse_new_cluster_id(failure):
+            if self._doubt and failure.new_cluster_id:
                 raise failure.as_error(ClusterChangedUnknownOutcome)
             raise to_error(failure)
         if failure.endpoint in self._endpoints:  # a leader's advertised address need not be

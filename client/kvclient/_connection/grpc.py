@@ -33,6 +33,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes
+from kvproto.error_details import ErrorDetails
 from kvproto.peer_port import PEER_PORT_SETTING, decode_client_port
 
 from kvclient._connection.credentials import Credentials, explain_tls_error
@@ -212,9 +213,7 @@ class Stream:
                 message = f"HTTP status {http_status.decode(errors='replace')} instead of a gRPC response"
                 self.fail(_HTTP_STATUSES.get(http_status, Code.UNKNOWN), message)
         elif status != b"0":
-            message = " ".join(unquote(headers.get(b"grpc-message", b"")).split())
-            # The status is cut short because `int` raises an error for a very long string of digits.
-            self.fail(to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN, message)
+            self._end(_parse_failure(headers, self._connection.endpoint), reset=True)
         elif self._message_header:
             self.fail(Code.INTERNAL, "malformed response: truncated message")
         elif is_last:
@@ -664,6 +663,15 @@ def _new_http2() -> H2Connection:
     h2.max_inbound_frame_size = FRAME_BYTES_MAX  # a large frame may arrive together with the settings' acknowledgement
     h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
     return h2
+
+
+def _parse_failure(trailers: dict[bytes, bytes], endpoint: str) -> Failure:
+    status = trailers[b"grpc-status"]
+    # The status is cut short because `int` raises an error for a very long string of digits.
+    code = to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN
+    message = " ".join(unquote(trailers.get(b"grpc-message", b"")).split())
+    details = ErrorDetails.from_trailer(trailers.get(b"grpc-status-details-bin", b""))
+    return Failure(code, message, endpoint, reason=details.reason, new_cluster_id=details.cluster_id)
 
 
 def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:

@@ -25,7 +25,7 @@ from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool, timeout_header
 from kvclient._connection.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
-from kvclient._connection.retry import Failure, is_stale_token, parse_new_cluster_id, to_error
+from kvclient._connection.retry import Failure, is_stale_token, to_error
 from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
 from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
@@ -218,7 +218,7 @@ class ConnectionManager:
                 if not isinstance(result, Failure):
                     break
                 # If the call was refused because the server is in another cluster, remember that cluster's id.
-                cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=endpoint)
+                cluster.record_and_check_id(result.new_cluster_id, endpoint=endpoint)
                 await asyncio.sleep(failover.on_failure(result, request, left_s=deadline - monotonic()))
         finally:
             self.context.preferred_endpoint_index = failover.index

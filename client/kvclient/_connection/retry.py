@@ -1,12 +1,14 @@
 """What a failed attempt proves for a retry, and the mapping from gRPC statuses to errors. `failover` acts on that.
 
 The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
-UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing without the server's message.
+UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing by themselves. etcd's errors are recognized by their
+texts, and kvstore's own by their `Reason`.
 """
 
 import enum
-import re
 from dataclasses import dataclass
+
+from kvproto.status import Reason
 
 from kvclient import errors
 from kvclient.errors import Code, KvError
@@ -16,7 +18,7 @@ TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one w
 
 CLOSED_DURING_CALL = "the client was closed during the call"
 
-# Messages from servers. The etcd API has no other way to tell these errors apart, so their wording is part of it.
+# etcd's messages. Its API has no other way to tell these errors apart, so their wording is part of it.
 AUTH_DISABLED = "etcdserver: authentication is not enabled"
 AUTH_FAILED = "etcdserver: authentication failed"
 PERMISSION_DENIED = "etcdserver: permission denied"
@@ -26,12 +28,13 @@ COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 UNKNOWN_OPERATION = "etcdserver: key not found"  # its other cause is `ignore_value`, which this client never sends
 NO_LEADER = "etcdserver: no leader"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
-NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
-TOO_EXPENSIVE_MESSAGE = "etcdserver: request is too expensive"
-SIZE_MESSAGE_PARTS = ("too many operations", "too large", "too expensive", "larger than max")
+SIZE_MESSAGE_PARTS = ("etcdserver: too many operations", "etcdserver: request is too large", "larger than max")
 
-_CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
+_REJECTIONS_BY_REASON: dict[str, type[KvError]] = {
+    Reason.CLUSTER_CHANGED: errors.ClusterChanged,
+    Reason.TOO_EXPENSIVE: errors.TooExpensive,
+}
 
 _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     COMPACTED: errors.Compacted,
@@ -76,6 +79,8 @@ class Failure:
     endpoint: str
     maybe_processed: bool = True
     cause: Cause = Cause.OTHER
+    reason: str = ""  # the server's `Reason`, if it gave one
+    new_cluster_id: int = 0  # with `Reason.CLUSTER_CHANGED`, the id of the server's cluster
 
     def as_error(self, error_type: type[KvError]) -> KvError:
         return error_type(code=self.code, message=self.message, endpoint=self.endpoint)
@@ -95,11 +100,11 @@ def to_error(failure: Failure) -> KvError:
 
 
 def _specific_error_type(failure: Failure) -> type[KvError] | None:
-    """Return the error that the server's message or the client's own knowledge identifies, if any."""
+    """Return the error that the server's message, its reason or the client's own knowledge identifies, if any."""
     if failure.message in _ERRORS_BY_MESSAGE:
         return _ERRORS_BY_MESSAGE[failure.message]
-    if parse_new_cluster_id(failure):
-        return errors.ClusterChanged
+    if failure.reason in _REJECTIONS_BY_REASON:
+        return _REJECTIONS_BY_REASON[failure.reason]
     if failure.message.startswith(AUTH_FAILED):
         return errors.AuthenticationFailed
     if failure.cause is Cause.TLS_HANDSHAKE:
@@ -125,13 +130,7 @@ def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:
         f"kvstore: cluster id changed from {old:x} to {new:x}: the cluster was restored from a backup or replaced; "
         "read the current state before continuing"
     )
-    return Failure(Code.FAILED_PRECONDITION, message, endpoint)
-
-
-def parse_new_cluster_id(failure: Failure) -> int:
-    """Return the server's cluster id if `failure` reports a change of the cluster id, otherwise 0."""
-    match = _CLUSTER_CHANGED.match(failure.message)
-    return int(match[1], 16) if match else 0
+    return Failure(Code.FAILED_PRECONDITION, message, endpoint, reason=Reason.CLUSTER_CHANGED, new_cluster_id=new)
 
 
 def is_stale_token(failure: Failure) -> bool:
@@ -164,11 +163,15 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
 def leaves_write_in_doubt(failure: Failure) -> bool:
     """Return whether a write may be applied: it was sent, and the server has not reported that it refused it."""
     # The code alone does not prove that: "request timed out" and "leader changed" are also UNAVAILABLE.
-    is_unproposed = failure.code is Code.UNAVAILABLE and failure.message.startswith((NO_LEADER, NOT_PROPOSED))
+    says_unproposed = failure.reason == Reason.NOT_PROPOSED or failure.message.startswith(NO_LEADER)
+    is_unproposed = failure.code is Code.UNAVAILABLE and says_unproposed
     return failure.maybe_processed and not is_unproposed and not is_rejection(failure)
 
 
 def is_rejection(failure: Failure) -> bool:
+    """Return whether a working server refused the request, and changed nothing."""
+    if failure.reason in _REJECTIONS_BY_REASON:
+        return True
     if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
         # The size error means that the server discarded an oversized request. It cannot refer to the response to an
         # applied write, because the client has no receive limit. The "r" is left out because some gRPC libraries

@@ -27,7 +27,7 @@ from kvproto.methods import PATHS
 from kvclient._connection.calls import Call, get, new_lease_id, revoke_call
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
-from kvclient._connection.retry import Failure, parse_new_cluster_id
+from kvclient._connection.retry import Failure
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -181,7 +181,7 @@ class KeepAlive:
         failure = self._failure
         message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
         # The failure contains a new cluster id if the cluster was replaced, for example by restoring a backup.
-        error_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
+        error_type = ClusterChangedLeaseLost if failure.new_cluster_id else LeaseLost
         return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
 
     async def start(self, timeout_s: float, grant: Call[Any] | None = None) -> Any:

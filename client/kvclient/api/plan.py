@@ -23,6 +23,7 @@ from kvclient.errors import (
     PlanConflict,
     PlanTooLarge,
     RequestRejected,
+    TooExpensive,
 )
 from kvclient.model.keys import KeyRange, prefix_range, single_key, to_printable
 from kvclient.model.results import KeyValue, RangeResult, V
@@ -413,4 +414,6 @@ def _nested_txn(compares: list[rpc.Compare], operations: list[rpc.RequestOp]) ->
 
 
 def _is_about_size(error: RequestRejected) -> bool:
+    if isinstance(error, TooExpensive):
+        return True
     return any(text in error.message for text in SIZE_MESSAGE_PARTS)  # etcd has no code for these

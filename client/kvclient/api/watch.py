@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, Self
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
+from kvproto.status import Reason
 
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
@@ -28,11 +29,10 @@ from kvclient._connection.retry import (
     COMPACTED,
     PERMISSION_DENIED,
     STALE_TOKEN_MESSAGES,
-    TOO_EXPENSIVE_MESSAGE,
     Cause,
     Failure,
 )
-from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
+from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, TooExpensive
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import KeyRange, single_key
 from kvclient.model.misuse import require_in_effect
@@ -99,7 +99,7 @@ class WatchCursor:
         Raises:
             Compacted: If the next revision has been compacted.
             RequestRejected: If the server rejects the initial request.
-            ResourceExhausted: If the events of one revision exceed the server's limit.
+            TooExpensive: If the events of one revision exceed the server's limit.
         """
         if response.compact_revision:
             message = f"{COMPACTED}; the oldest available revision is {response.compact_revision}"
@@ -108,8 +108,8 @@ class WatchCursor:
             )
         if response.canceled:
             reason = response.cancel_reason or "the server canceled the watch"
-            if reason.startswith(TOO_EXPENSIVE_MESSAGE):  # resuming would fail at the same revision
-                raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
+            if response.error_reason == Reason.TOO_EXPENSIVE:  # resuming would fail at the same revision
+                raise TooExpensive(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
             message = reason.rpartition(" desc = ")[2]  # etcd may send "rpc error: code = ... desc = ..."
             if message in STALE_TOKEN_MESSAGES:
                 return Failure(Code.UNAUTHENTICATED, message, endpoint)

@@ -440,5 +440,5 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._connection.drain()  # a load balancer can choose another node only for a new connection
             if "grpc-go/" in dict(stream.headers.metadata).get("user-agent", ""):
                 message = _GO_RETRYABLE_MESSAGE
-        self._calls.end(stream_id, api_error.code, message)
+        self._calls.end(stream_id, api_error.code, message, api_error.details.to_trailer(api_error.code, message))
         self.flush_soon()

@@ -126,7 +126,7 @@ class _Read(Request):
     def answer(self, outcome: Any) -> None:
         if isinstance(outcome, ApiError):
             self.audit(outcome.message)
-            self._reads.buffer.add_read_error(self._read_id, Rejection(outcome.code, outcome.message))
+            self._reads.buffer.add_read_error(self._read_id, Rejection.from_error(outcome))
             self._reads.complete(self._measurement, code=outcome.code)
         else:
             self._reads.buffer.add_read_result(self._read_id, outcome)

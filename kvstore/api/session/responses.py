@@ -133,5 +133,6 @@ class ResponseBuffer:
     def _fill_error(self, error: Error, rejection: Rejection) -> None:
         error.code = rejection.code
         error.message = rejection.message
+        error.reason = rejection.reason
         error.session_expired = rejection.session_expired
         error.outcome_unknown = rejection.outcome_unknown

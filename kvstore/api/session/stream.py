@@ -193,7 +193,7 @@ class SessionStream:
 
     def reject(self, sequences: list[int], error: ApiError) -> None:
         """Answer writes that were not proposed."""
-        rejection = Rejection(error.code, error.message)
+        rejection = Rejection.from_error(error)
         self.on_results([(sequence, rejection) for sequence in sequences], is_from_log=False)
 
     def on_results(self, responses: Sequence[tuple[int, Result]], *, is_from_log: bool = True) -> None:

@@ -40,6 +40,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
+from kvproto.status import Reason
 
 from kvstore.api.backend import StateBackend
 from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, WatchLimits, encode_event
@@ -424,7 +425,9 @@ class WatchStream:
             f"{self._limits.revision_bytes_max >> 20} MiB; watch without prev_kv or on a narrower range, or read the "
             "current keys and watch from there"
         )
-        cancellation = WatchResponse(watch_id=watch.id, canceled=True, cancel_reason=reason)
+        cancellation = WatchResponse(
+            watch_id=watch.id, canceled=True, cancel_reason=reason, error_reason=Reason.TOO_EXPENSIVE
+        )
         return self._encode(cancellation, watch.next_revision - 1)
 
     def _is_synced(self, watch: Watch) -> bool:

@@ -97,13 +97,16 @@ class Calls:
         stream = self.streams.get(stream_id)
         return stream is None or self._sender.send(stream_id, stream, message)
 
-    def end(self, stream_id: int, status: Code = Code.OK, text: str = "") -> None:
-        """End the call with a status, once its queued messages have been sent. A long `text` is truncated."""
+    def end(self, stream_id: int, status: Code = Code.OK, text: str = "", details: str = "") -> None:
+        """End the call with a status, once its queued messages have been sent. A long `text` is truncated.
+
+        `details` is the value of the `grpc-status-details-bin` trailer, if any.
+        """
         stream = self.streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
         # If the trailers have to wait behind queued data, `on_send_queue_drained` removes the stream later.
-        if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX]):
+        if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX], details):
             self._remove(stream_id, stream)
 
     def end_all(self, status: Code, text: str) -> None:

@@ -213,11 +213,13 @@ RESPONSE_HEADERS: Final = encode_header_block((":status", "200"), ("content-type
 
 
 @lru_cache(maxsize=256)
-def trailers_block(status: int, text: str) -> bytes:
+def trailers_block(status: int, text: str, details: str = "") -> bytes:
     """Encode the trailers that carry a gRPC status."""
     fields = [("grpc-status", str(status))]
     if text:
         fields.append(("grpc-message", quote(text, safe=_UNESCAPED)))
+    if details:
+        fields.append(("grpc-status-details-bin", details))
     return encode_header_block(*fields)
 
 

@@ -167,9 +167,9 @@ class Sender:
         self.blocked_bytes += sum(map(len, parts))
         return self._drain_stream(stream_id, stream)
 
-    def end(self, stream_id: int, stream: Stream, status: int, text: str) -> bool:
+    def end(self, stream_id: int, stream: Stream, status: int, text: str, details: str) -> bool:
         """Send the trailers. Return False if they have to wait for queued data."""
-        stream.trailers = trailers_block(status, text)
+        stream.trailers = trailers_block(status, text, details)
         if not stream.headers_sent:  # gRPC's Trailers-Only response, for a call that ends without a message
             stream.headers_sent = True
             stream.trailers = RESPONSE_HEADERS + stream.trailers

@@ -255,6 +255,6 @@ def test_buffer_applies_progress_after_earlier_events():
 
 
 def test_cancellation_is_fatal_if_the_events_of_one_revision_are_too_large():
-    cancellation = response(9, canceled=True, cancel_reason="etcdserver: request is too expensive: revision 10")
+    cancellation = response(9, canceled=True, cancel_reason="revision 10", error_reason="TOO_EXPENSIVE")
     with pytest.raises(ResourceExhausted, match="revision 10"):
         cursor(3).advance(cancellation, endpoint="a:1")

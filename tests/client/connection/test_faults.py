@@ -35,7 +35,7 @@ from tests.client.servers import (
 from tests.waiting import WAIT_S, block_until
 
 NO_LEADER = Reject(StatusCode.UNAVAILABLE, "etcdserver: no leader")
-NOT_PROPOSED = Reject(StatusCode.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
+NOT_PROPOSED = Reject(StatusCode.UNAVAILABLE, "the leader could not be reached in time", reason="NOT_PROPOSED")
 TIMED_OUT = Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 LEADER_CHANGED = Reject(StatusCode.UNAVAILABLE, "etcdserver: leader changed")
 PUT_OK = Respond(rpc.PutResponse(header={"revision": 2}).SerializeToString())

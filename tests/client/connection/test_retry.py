@@ -42,6 +42,7 @@ from kvclient.errors import (
     Unauthenticated,
     Unsupported,
 )
+from kvproto.status import Reason
 
 TEXT = "etcdserver: some text"
 
@@ -55,12 +56,11 @@ SERVER_ERROR = (UNTRIED_ENDPOINT, NEVER)
 FINAL = (NEVER, NEVER)
 FUTURE_REVISION = "etcdserver: mvcc: required revision is a future revision"
 
-# (code, message, retries, error for a read, error for a write)
+# (code, message or reason, retries, error for a read, error for a write)
 CASES = [
     # The server guarantees that it did not propose the write.
     (Code.UNAVAILABLE, "etcdserver: no leader", NOT_APPLIED, NoLeader, NoLeader),
-    (Code.UNAVAILABLE, "etcdserver: not proposed", NOT_APPLIED, Unavailable, Unavailable),
-    (Code.UNAVAILABLE, "etcdserver: not proposed: why", NOT_APPLIED, Unavailable, Unavailable),
+    (Code.UNAVAILABLE, Reason.NOT_PROPOSED, NOT_APPLIED, Unavailable, Unavailable),
     # The write may have been proposed.
     (Code.UNAVAILABLE, "etcdserver: request timed out", TRANSIENT, Unavailable, UnknownOutcome),
     (Code.UNAVAILABLE, "etcdserver: leader changed", TRANSIENT, Unavailable, UnknownOutcome),
@@ -71,7 +71,7 @@ CASES = [
     (Code.DEADLINE_EXCEEDED, "Deadline Exceeded", TRANSIENT, DeadlineExceeded, UnknownOutcome),
     # "no leader" and "not proposed" guarantee nothing unless the code is UNAVAILABLE.
     (Code.INTERNAL, "etcdserver: no leader", SERVER_ERROR, ServerFailed, UnknownOutcome),
-    (Code.DEADLINE_EXCEEDED, "etcdserver: not proposed", TRANSIENT, DeadlineExceeded, UnknownOutcome),
+    (Code.DEADLINE_EXCEEDED, Reason.NOT_PROPOSED, TRANSIENT, DeadlineExceeded, UnknownOutcome),
     # Rejections.
     (Code.INVALID_ARGUMENT, TEXT, FINAL, InvalidArgument, InvalidArgument),
     (Code.NOT_FOUND, TEXT, FINAL, NotFound, NotFound),
@@ -114,7 +114,7 @@ def last_error(failover: Failover, failure: Failure, request: Request, left_s: f
 @pytest.mark.parametrize("row", CASES, ids=lambda row: f"{row[0].value}: {row[1]}")
 def test_failure_classification(row):
     code, text, (read_retry, write_retry), read_error, write_error = row
-    failure = Failure(code, text, "a:1")
+    failure = Failure(code, text, "a:1", reason=text if isinstance(text, Reason) else "")
     for request, retry, kind in (
         (Request.READ, read_retry, read_error),
         (Request.WRITE, write_retry, write_error),
@@ -158,7 +158,7 @@ def test_cases_cover_every_code():
 def test_write_with_unknown_outcome_is_never_retried():
     for code in Code:
         for text in {row[1] for row in CASES}:
-            failure = Failure(code, text, "a:1")
+            failure = Failure(code, text, "a:1", reason=text if isinstance(text, Reason) else "")
             error = last_error(new_failover(), failure, Request.WRITE)
             assert not isinstance(error, UnknownOutcome) or steps(failure, Request.WRITE) == NEVER, failure
             assert not isinstance(error, ServerFailed | DeadlineExceeded | ClientClosed), failure

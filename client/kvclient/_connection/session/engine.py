@@ -18,13 +18,13 @@ from random import Random
 from typing import Any, Final
 
 from kvproto.session_pb2 import ClientBatch, Error, Opened, ReadResponse, ServerBatch, WriteResponse
+from kvproto.status import Reason
 
 from kvclient import errors
 from kvclient._connection.calls import parse_put
 from kvclient._connection.retry import (
     INVALID_TOKEN,
     NO_SPACE,
-    TOO_EXPENSIVE_MESSAGE,
     Failure,
     is_stale_token,
     more_informative_failure,
@@ -438,7 +438,7 @@ class SessionEngine:
         self._fail(call, pending.call_error(failure, maybe_applied=not call.is_read, is_read=call.is_read))
 
     def _on_rejection(self, call: PendingCall, rejection: Error, now: float) -> None:
-        failure = Failure(to_error_code(rejection.code), rejection.message, self.endpoint)
+        failure = Failure(to_error_code(rejection.code), rejection.message, self.endpoint, reason=rejection.reason)
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
         elif self._can_log_in and is_stale_token(failure):
@@ -498,4 +498,4 @@ def _covers_every_attempt(rejection: Failure) -> bool:
     """Return whether the rejection of a retry proves that no earlier attempt was applied either."""
     # Every node refuses an invalid request. The others come from the state machine, which repeats its first answer.
     codes = (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND)
-    return rejection.code in codes or rejection.message.startswith((TOO_EXPENSIVE_MESSAGE, NO_SPACE))
+    return rejection.code in codes or rejection.reason == Reason.TOO_EXPENSIVE or rejection.message.startswith(NO_SPACE)

@@ -27,7 +27,7 @@ from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import NEXT_ADDRESS_AFTER_S, ConnectionPool
 from kvclient._connection.process import start_task
-from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, parse_new_cluster_id
+from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
 from kvclient._connection.session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
@@ -175,8 +175,8 @@ class Pipeline:
                 self.is_supported = False
                 self._shut_down(failure, failure.as_error(StreamUnsupported))
                 return
-            # A server that rejects the client's cluster id names its own in the error message.
-            self._context.cluster.record_and_check_id(parse_new_cluster_id(failure), endpoint=stream.endpoint)
+            # A server that rejects the client's cluster id names its own in the error.
+            self._context.cluster.record_and_check_id(failure.new_cluster_id, endpoint=stream.endpoint)
             if stream is not self._stream:  # a change of the cluster id drops all streams
                 return
             self._stalls += stream.has_timed_out

@@ -207,14 +207,16 @@ def http_status(api_error: ApiError) -> int:
 
 def encode_error(api_error: ApiError) -> bytes:
     """Encode the error of a unary call in etcd's format, which has the message in two fields."""
-    return _dump({"error": api_error.message, "message": api_error.message, "code": api_error.code.value})
+    error = {"error": api_error.message, "message": api_error.message, "code": api_error.code.value}
+    return _dump(error | api_error.details.to_json())
 
 
 def encode_stream_error(api_error: ApiError) -> bytes:
     """Encode the error that ends a stream."""
     code = api_error.code.value
     http_code = http_status(api_error)
-    return _dump({"error": {"grpc_code": code, "http_code": http_code, "message": api_error.message}})
+    error = {"grpc_code": code, "http_code": http_code, "message": api_error.message}
+    return _dump({"error": error | api_error.details.to_json()})
 
 
 def _dump(value: object) -> bytes:

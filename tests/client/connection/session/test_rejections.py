@@ -47,11 +47,7 @@ def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
         (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", errors.UnknownOutcome),
         (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision", errors.FutureRevision),
         (Code.INVALID_ARGUMENT, "etcdserver: key is not provided", errors.InvalidArgument),
-        (
-            Code.RESOURCE_EXHAUSTED,
-            "etcdserver: request is too expensive: the response would exceed",
-            errors.ResourceExhausted,
-        ),
+        (Code.RESOURCE_EXHAUSTED, "any text", errors.TooExpensive),
     ],
 )
 def test_rejected_retry_is_definite_only_if_earlier_attempts_must_have_failed_too(driver, code, text, kind):
@@ -60,7 +56,8 @@ def test_rejected_retry_is_definite_only_if_earlier_attempts_must_have_failed_to
     driver.lose_stream()
     driver.open_stream()
     driver.take_batch()
-    driver.reject(sequence=1, error=Error(code=code, message=text))
+    reason = "TOO_EXPENSIVE" if kind is errors.TooExpensive else ""
+    driver.reject(sequence=1, error=Error(code=code, message=text, reason=reason))
     assert type(call.future.outcome) is kind
 
 

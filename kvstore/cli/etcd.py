@@ -98,47 +98,17 @@ def build_config(
 ) -> ServerConfig:
     """Translate etcd's flags to a `ServerConfig`. `shared_flags` are those that `kv-server` has too.
 
-    The initial members are numbered in the order of their names. A member that joins later asks its peers for the id
-    that MemberAdd assigned. Once the node is a member, the id comes from the data directory.
-
     Raises:
         ConfigError: If a flag is invalid.
         ClusterMismatch: If the member is to join a cluster that cannot be reached or has not added it.
     """
-    advertised, *others = _parse_urls(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
-    if others:
-        raise ConfigError(f"--initial-advertise-peer-urls has {1 + len(others)} URLs; only one is supported")
-    members = _parse_members(f"{name}=http://{advertised}" if initial_cluster is None else initial_cluster)
+    cluster = _InitialCluster(name, initial_cluster, initial_advertise_peer_urls)
     client_tls = tls.client()
     peer_tls = _peer_tls(tls, listen_peer_urls, f"{initial_advertise_peer_urls},{initial_cluster}")
     directory = _choose_directory(Path(data_dir or f"{name}.etcd"))
     is_new = initial_cluster_state == "new"
-    node_id: int | None = None if is_new and is_log_unused(directory) else read_node_id(directory)
-    if name in members:
-        own = members[name]
-    elif node_id is not None:  # a member with data may get a new name, as in etcd
-        own = _stored_peer_address(directory) or advertised
-    else:
-        raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members) or 'nobody'}")
-    if initial_advertise_peer_urls and own.port != advertised.port:  # a host may have several names
-        source = "--initial-cluster" if name in members else directory
-        raise ConfigError(f"{source} has {own} for {name}, --initial-advertise-peer-urls has {advertised}")
-    addresses = [address for other, address in members.items() if other != name and (name in members or address != own)]
-    if node_id is None and not is_new and not addresses:
-        raise ConfigError(
-            f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
-        )
-    if node_id is None and initial_cluster is None and f"http://{advertised}" != _PEER_URL:
-        raise ConfigError(  # etcd would found a cluster on each such member
-            f"{directory} has no data, and a member with --initial-advertise-peer-urls may be one of several; pass "
-            "--initial-cluster with the NAME=URL of all members, even if there is only one"
-        )
-    if node_id is None:
-        connector = Connector(None if peer_tls is None else TlsCredentials(peer_tls))
-        node_id = 1 + list(members).index(name) if is_new else asyncio.run(find_own_node_id(connector, own, addresses))
-    # Number the other members from 1, skipping this node's id. These ids matter only when a new cluster is formed.
-    peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
-    peers[node_id] = own
+    node_id, peers = cluster.number_members(directory, peer_tls, is_new=is_new)
+
     if listen_client_http_urls:
         listen_client_urls += f",{listen_client_http_urls}"
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
@@ -170,6 +140,84 @@ def build_config(
         plaintext_addresses=config.plaintext_addresses | plaintext_clients,
         cluster_token=initial_cluster_token,
     )
+
+
+class _InitialCluster:
+    """The members according to `--name`, `--initial-cluster` and `--initial-advertise-peer-urls`."""
+
+    def __init__(self, name: str, member_urls: str | None, advertised_urls: str | None) -> None:
+        advertised = _parse_urls(advertised_urls or _PEER_URL, "--initial-advertise-peer-urls")
+        if len(advertised) > 1:
+            raise ConfigError(f"--initial-advertise-peer-urls has {len(advertised)} URLs; only one is supported")
+        self._name = name
+        self._advertised = advertised[0]
+        self._is_address_given = bool(advertised_urls)
+        self._are_members_given = member_urls is not None
+        if member_urls is None:
+            member_urls = f"{name}=http://{self._advertised}"
+        self._members = _parse_members(member_urls)
+
+    def number_members(
+        self, directory: Path, peer_tls: TlsConfig | None, *, is_new: bool
+    ) -> tuple[int, dict[int, Address]]:
+        """Return this node's id, and the peer addresses of all members by node id.
+
+        The initial members are numbered in the order of their names. A member that joins later asks its peers for the
+        id that MemberAdd assigned. Once the node is a member, the id comes from the data directory.
+        """
+        is_founding = is_new and is_log_unused(directory)
+        node_id: int | None = None if is_founding else read_node_id(directory)
+        own = self._own_address(directory, has_data=node_id is not None)
+        others = self._other_addresses(own)
+        if node_id is None and is_new:
+            node_id = self._founder_id(directory)
+        elif node_id is None:
+            node_id = _ask_for_node_id(directory, own, others, peer_tls)
+
+        # The ids of the other members matter only when a new cluster is formed.
+        other_ids = (number for number in itertools.count(1) if number != node_id)
+        peers = dict(zip(other_ids, others, strict=False))
+        peers[node_id] = own
+        return node_id, peers
+
+    def _own_address(self, directory: Path, *, has_data: bool) -> Address:
+        name = self._name
+        if name in self._members:
+            own = self._members[name]
+            source = "--initial-cluster"
+        elif has_data:  # a member with data may get a new name, as in etcd
+            own = _stored_peer_address(directory) or self._advertised
+            source = str(directory)
+        else:
+            listed = ", ".join(self._members) or "nobody"
+            raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {listed}")
+        if self._is_address_given and own.port != self._advertised.port:  # a host may have several names
+            raise ConfigError(f"{source} has {own} for {name}, --initial-advertise-peer-urls has {self._advertised}")
+        return own
+
+    def _other_addresses(self, own: Address) -> list[Address]:
+        if self._name in self._members:
+            return [address for name, address in self._members.items() if name != self._name]
+        return [address for address in self._members.values() if address != own]
+
+    def _founder_id(self, directory: Path) -> int:
+        has_default_address = f"http://{self._advertised}" == _PEER_URL
+        if not self._are_members_given and not has_default_address:
+            raise ConfigError(  # etcd would found a cluster on each such member
+                f"{directory} has no data, and a member with --initial-advertise-peer-urls may be one of several; pass "
+                "--initial-cluster with the NAME=URL of all members, even if there is only one"
+            )
+        return 1 + list(self._members).index(self._name)
+
+
+def _ask_for_node_id(directory: Path, own: Address, others: list[Address], peer_tls: TlsConfig | None) -> int:
+    """Return the id that the running cluster has assigned to the member at the address `own`."""
+    if not others:
+        raise ConfigError(
+            f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
+        )
+    credentials = None if peer_tls is None else TlsCredentials(peer_tls)
+    return asyncio.run(find_own_node_id(Connector(credentials), own, others))
 
 
 def _choose_directory(given: Path) -> Path:

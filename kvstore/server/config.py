@@ -391,6 +391,18 @@ class ServerConfig:
 
 
 def _check_conflicts(given: SimpleNamespace) -> None:
+    _check_membership_flags(given)
+    if re.match(r"\w+:/", str(given.data_dir)):
+        raise ConfigError("--data-dir is a URL; expected a directory on a local file system")
+    if given.heartbeat_ms < 1 or given.election_timeout_ms < 3 * given.heartbeat_ms:
+        raise ConfigError(
+            f"--election-timeout-ms ({given.election_timeout_ms}) must be at least three times "
+            f"--heartbeat-ms ({given.heartbeat_ms}), which must be at least 1"
+        )
+
+
+def _check_membership_flags(given: SimpleNamespace) -> None:
+    """Raise `ConfigError` if the flags that say how the node becomes a member contradict each other."""
     has_peers = given.peers is not None
     has_join = given.join is not None
     if has_join and not 0 < (given.node_id or 0) <= NODE_ID_MAX:
@@ -406,13 +418,6 @@ def _check_conflicts(given: SimpleNamespace) -> None:
             f"{'--auto-join' if given.auto_join else '--replace'} needs --data-dir with an absolute path. Otherwise a "
             "node that is started from another folder would find no data and replace itself, which retires its real "
             "directory for good"
-        )
-    if re.match(r"\w+:/", str(given.data_dir)):
-        raise ConfigError("--data-dir is a URL; expected a directory on a local file system")
-    if given.heartbeat_ms < 1 or given.election_timeout_ms < 3 * given.heartbeat_ms:
-        raise ConfigError(
-            f"--election-timeout-ms ({given.election_timeout_ms}) must be at least three times "
-            f"--heartbeat-ms ({given.heartbeat_ms}), which must be at least 1"
         )
 
 
@@ -444,42 +449,61 @@ def _resolve_peer_addresses(given: SimpleNamespace, given_id: NodeId | None) -> 
     """Set `peers`, `peer_addresses` and `listen_peer`."""
     node_id = given.node_id
     listen = Address.parse(given.listen_peer, flag="--listen-peer") if given.listen_peer else None
-    moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
-    if given.given_advertise_peer:
-        advertised = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
-        if moved.get(node_id, advertised) != advertised:
-            raise ConfigError(
-                f"--advertise-peer is {advertised}, but --peer-addresses has {moved[node_id]} for this node"
-            )
-        moved[node_id] = advertised
+    moved = _parse_moved_peers(given)
     own = moved.get(node_id)
-    if listen or not (own or given.peers):
-        given.listen_peer_flag = "--listen-peer"
-    elif own:
-        given.listen_peer_flag = "--advertise-peer" if given.given_advertise_peer else "--peer-addresses"
-    else:
-        given.listen_peer_flag = "--peers"
+    given.listen_peer_flag = _listen_peer_flag(given, has_moved=own is not None)
     if own is None and listen is not None and not is_wildcard(listen.host):
         own = listen
 
     if given.peers is not None:
         given.peers = resolve_peers(given.peers, node_id=given_id, own=own)
     else:
-        is_restart = not given.may_bootstrap and read_node_id(given.data_dir) is not None
-        if not (given.may_bootstrap or given.join or is_restart):
-            raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
-        if not (given.may_bootstrap or listen or own):
-            if given.join:
-                raise ConfigError("--join needs --listen-peer HOST:PORT, at which the other nodes reach this one")
-            raise ConfigError(
-                f"node {node_id} takes its ports from its flags at every start; pass the --peers or --listen-peer "
-                "that it ran with before"
-            )
+        _check_start_without_peers(given, has_address=bool(listen or own))
         if own is not None:
             moved[node_id] = own
         given.peers = {node_id: own or listen or DEFAULT_PEER}
     given.peer_addresses = moved
     given.listen_peer = listen or (given.peers | moved)[node_id]
+
+
+def _parse_moved_peers(given: SimpleNamespace) -> dict[NodeId, Address]:
+    """Return the addresses from `--peer-addresses` and `--advertise-peer`, which override those in `--peers`."""
+    moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
+    if given.given_advertise_peer:
+        advertised = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
+        listed = moved.get(given.node_id, advertised)
+        if listed != advertised:
+            raise ConfigError(f"--advertise-peer is {advertised}, but --peer-addresses has {listed} for this node")
+        moved[given.node_id] = advertised
+    return moved
+
+
+def _listen_peer_flag(given: SimpleNamespace, *, has_moved: bool) -> str:
+    """Return the flag that sets the address of the peer listener, so that an error can name it."""
+    if given.listen_peer:
+        return "--listen-peer"
+    if given.given_advertise_peer:
+        return "--advertise-peer"
+    if has_moved:
+        return "--peer-addresses"
+    return "--peers" if given.peers else "--listen-peer"
+
+
+def _check_start_without_peers(given: SimpleNamespace, *, has_address: bool) -> None:
+    """Raise `ConfigError` unless the node runs alone, or knows both its cluster and its own peer address."""
+    if given.may_bootstrap:
+        return
+    is_restart = read_node_id(given.data_dir) is not None
+    if not given.join and not is_restart:
+        raise ConfigError(f"--id {given.node_id} needs --peers to create a cluster, or --join to join a running one")
+    if has_address:
+        return
+    if given.join:
+        raise ConfigError("--join needs --listen-peer HOST:PORT, at which the other nodes reach this one")
+    raise ConfigError(
+        f"node {given.node_id} takes its ports from its flags at every start; pass the --peers or --listen-peer "
+        "that it ran with before"
+    )
 
 
 def _resolve_client_listeners(given: SimpleNamespace, *, has_id: bool, is_alone: bool) -> list[Address]:

@@ -193,7 +193,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "hands over before the followers can report their own stall",
-        Edit(Handover.run, ">= timeout_s / 2", ">= 0"),
+        Edit(Handover._due_candidates, ">= timeout_s / 2", ">= 0"),
         test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
     ),
     Mutant(

@@ -25,7 +25,7 @@ _EDITS: Final = {
         Edit(startup.refusal_to_start_empty, '"each node its own --id,', 'f"--id 1 --peers 1={config.listen_peer} '),
     ),
     "founds a cluster on each member without --initial-cluster": (
-        Edit(etcd.build_config, "node_id is None and initial_cluster is None", "False"),
+        Edit(etcd._InitialCluster._founder_id, "not self._are_members_given", "False"),
     ),
 }
 

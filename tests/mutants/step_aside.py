@@ -43,7 +43,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "hands over to a disk that is nearly as slow",
-        Edit(Handover.run, "if _is_faster_or_preferred(voter, progress)", "if True"),
+        Edit(Handover._fitter_voters, "if _is_faster_or_preferred(voter, progress)", "if True"),
         test=f"{_SCENARIOS}::test_leader_stays_if_the_other_disks_are_nearly_as_slow",
     ),
     Mutant(
@@ -114,7 +114,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "waits for the backoff although it has stalled",
-        Edit(Handover.run, ">= timeout_s / 2", ">= self._backoff * timeout_s / 2"),
+        Edit(Handover._due_candidates, ">= timeout_s / 2", ">= self._backoff * timeout_s / 2"),
         test=f"{_STALLS}::test_leader_hands_over_as_fast_after_earlier_stalls",
     ),
     Mutant(
@@ -200,7 +200,7 @@ MUTANTS: Final = (
     # Leader priority
     Mutant(
         "transfers leadership to a voter of equal priority",
-        Edit(Handover.run, "> own_rank", ">= own_rank"),
+        Edit(Handover._fitter_voters, "> own_rank", ">= own_rank"),
         test=f"{_PRIORITY}::test_equal_priorities_cause_no_transfer",
     ),
     Mutant(
@@ -210,7 +210,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "repeats failing transfers to a preferred voter without backoff",
-        Edit(Handover.run, "2 * self._backoff", "2 * self._backoff if is_urgent else 1"),
+        Edit(Handover.run, "2 * self._backoff", "2 * self._backoff if impairments else 1"),
         test=f"{_PRIORITY}::test_priority_zero_leads_only_while_no_other_voter_can",
     ),
     Mutant(
@@ -227,7 +227,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "hands over to a preferred neighbor that needs the same slow link",
-        Edit(Handover.run, "self._nearby_minority(progress)", "()"),
+        Edit(Handover._fitter_voters, "self._nearby_minority(progress)", "()"),
         test="tests/outages/test_control.py"
         "::test_priority_causes_no_election_across_the_slow_link_that_the_quorum_needs",
     ),

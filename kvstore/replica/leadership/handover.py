@@ -49,7 +49,7 @@ class Handover:
     def __init__(self, paxos: Paxos, *, priority: int) -> None:
         self._paxos = paxos
         self._fitter_since: dict[AcceptorId, float] = {}
-        self._could_lead_at = -inf  # when this node was last found able to
+        self._could_lead_at = -inf  # when this node was last fit to lead
         self._handed_over_at = -inf
         self._backoff = 1
         publish(paxos, priority=priority)
@@ -71,34 +71,48 @@ class Handover:
             self._backoff = 1
         impairments = MemberState.decode(paxos.context).impairments
         verdict = judge(impairments)
-        own_rank = _rank(paxos.config.acceptor_id, progress)
         if verdict.may_lead:
             self._could_lead_at = now
         is_retiring = verdict.fitness is Fitness.RETIRING
-        fitter = [voter for voter in _live_voters(paxos, progress) if _rank(voter, progress) > own_rank]
-        if impairments == (Impairment.SLOW_DISK,):
-            fitter = [voter for voter in fitter if _is_faster_or_preferred(voter, progress)]
-        if fitter and not impairments:
-            nearby = self._nearby_minority(progress)
-            fitter = [voter for voter in fitter if voter not in nearby]
+
+        fitter = self._fitter_voters(progress, impairments)
         if fitter and not is_retiring and not self._has_working_quorum(progress, now):
             fitter = []
-        since = self._fitter_since = {voter: self._fitter_since.get(voter, now) for voter in fitter}
-        if not since:
+        self._fitter_since = {voter: self._fitter_since.get(voter, now) for voter in fitter}
+        candidates = self._due_candidates(now, timeout_s=timeout_s, is_retiring=is_retiring)
+        successor = _fittest(candidates, progress)
+        if successor is None:
             return
 
-        first = min(since.values())
-        is_urgent = is_retiring or now - max(first, self._could_lead_at) >= timeout_s / 2
-        if not is_urgent and now - first < self.wait_timeouts * timeout_s:
-            return
-        # A better voter whose first reply merely came a little later saves a second transfer.
-        successor = _fittest([voter for voter in since if is_urgent or since[voter] < first + timeout_s], progress)
-        assert successor is not None
         # A leader in trouble does not wait for its slots in flight. The successor's phase 1 recovers them.
         is_in_trouble = any(VERDICTS[each].fitness is not Fitness.RETIRING for each in impairments)
         paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
         self._handed_over_at = now
         self._backoff = min(2 * self._backoff, _BACKOFF_MAX)
+
+    def _fitter_voters(self, progress: ClusterProgress, impairments: tuple[Impairment, ...]) -> list[AcceptorId]:
+        """Return the live voters that would lead better than this node, which has these `impairments`."""
+        own_rank = _rank(self._paxos.config.acceptor_id, progress)
+        fitter = [voter for voter in _live_voters(self._paxos, progress) if _rank(voter, progress) > own_rank]
+        if impairments == (Impairment.SLOW_DISK,):
+            return [voter for voter in fitter if _is_faster_or_preferred(voter, progress)]
+        if fitter and not impairments:
+            nearby = self._nearby_minority(progress)
+            return [voter for voter in fitter if voter not in nearby]
+        return fitter
+
+    def _due_candidates(self, now: float, *, timeout_s: float, is_retiring: bool) -> list[AcceptorId]:
+        """Return the fitter voters from which to choose a successor, or none while this leader should still wait."""
+        if not self._fitter_since:
+            return []
+        first_fitter_at = min(self._fitter_since.values())
+        stalled_s = now - max(first_fitter_at, self._could_lead_at)
+        if is_retiring or stalled_s >= timeout_s / 2:
+            return list(self._fitter_since)
+        if now - first_fitter_at < self.wait_timeouts * timeout_s:
+            return []
+        # A better voter whose first reply merely came a little later saves a second transfer.
+        return [voter for voter, since in self._fitter_since.items() if since < first_fitter_at + timeout_s]
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
         """Return the members that answer within the configured timeout, unless they are a quorum.
@@ -111,7 +125,8 @@ class Handover:
         return [] if is_joint_quorum(self._paxos, list({progress.leader, *nearby})) else nearby
 
     def _has_working_quorum(self, progress: ClusterProgress, now: float) -> bool:
-        return is_joint_quorum(self._paxos, [m for m, verdict in live_verdicts(progress, now).items() if verdict.votes])
+        working = [member for member, verdict in live_verdicts(progress, now).items() if verdict.votes]
+        return is_joint_quorum(self._paxos, working)
 
 
 def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
@@ -150,7 +165,8 @@ def _fittest(voters: list[AcceptorId], progress: ClusterProgress) -> AcceptorId 
 
     def key(voter: AcceptorId) -> tuple[tuple[Fitness, int], bool, int, int]:
         report = progress.reports.get(voter)
-        is_idle, decided_end = (False, 0) if report is None else (not report.is_syncing, report.decided_end)
+        is_idle = report is not None and not report.is_syncing
+        decided_end = 0 if report is None else report.decided_end
         return _rank(voter, progress), is_idle, decided_end, -voter
 
     return max(voters, key=key, default=None)

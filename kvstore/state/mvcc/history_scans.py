@@ -6,7 +6,6 @@ exist.
 
 import sqlite3
 from contextlib import closing
-from operator import add
 
 from xxhash import xxh32
 
@@ -46,41 +45,53 @@ class ChangeReader:
             raise Compacted(first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
             return []
-        changes: list[Change] = []
-        revision = size = 0
-        earlier_rows = earlier_size = 0  # how much of the page belongs to revisions before `revision`
+        # Garbage collection leaves gaps in the row ids before `first_intact_revision`. Any other gap is corruption.
+        may_start_late = not from_row and from_revision == self._gc.first_intact_revision
         try:
-            if from_row:
-                start = from_row
-            elif from_revision == self._next_revision:
-                start = self._next_row
-            else:
-                start = keyspace.first_row_id_after(from_revision - 1)
-            end = keyspace.first_row_id_after(keyspace.revision)
-            with closing(keyspace.rows.changes(start, end)) as rows:
-                for change in rows:
-                    # Garbage collection leaves gaps in the ids before `first_intact_revision`. Others are corruption.
-                    if change.row != start and (changes or from_row or from_revision > self._gc.first_intact_revision):
-                        raise StateCorrupt(f"row {start} is missing")
-                    if change.revision > revision:
-                        if changes and (len(changes) >= rows_max or size >= bytes_max):
-                            break
-                        revision = change.revision
-                        earlier_rows = len(changes)
-                        earlier_size = size
-                    elif len(changes) - earlier_rows >= rows_max or size - earlier_size >= bytes_max:
-                        return changes
-                    changes.append(change)
-                    size += len(change.record)
-                    start = change.row + 1
-                else:
-                    if start < end:
-                        raise StateCorrupt(f"row {start} is missing")
+            start = from_row or self._first_row_id(from_revision)
+            return self._read_page(start, may_start_late=may_start_late, rows_max=rows_max, bytes_max=bytes_max)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
+
+    def _first_row_id(self, revision: int) -> int:
+        if revision == self._next_revision:
+            return self._next_row
+        return self._keyspace.first_row_id_after(revision - 1)
+
+    def _read_page(self, start: int, *, may_start_late: bool, rows_max: int, bytes_max: int) -> list[Change]:
+        end = self._keyspace.first_row_id_after(self._keyspace.revision)
+        changes: list[Change] = []
+        next_row = start
+        page_bytes = 0
+        # The last revision of the page, and how much of the page it takes.
+        revision = 0
+        revision_rows = 0
+        revision_bytes = 0
+        with closing(self._keyspace.rows.changes(start, end)) as rows:
+            for change in rows:
+                is_gap_allowed = may_start_late and not changes
+                if change.row != next_row and not is_gap_allowed:
+                    raise StateCorrupt(f"row {next_row} is missing")
+                if change.revision > revision:
+                    is_page_full = len(changes) >= rows_max or page_bytes >= bytes_max
+                    if changes and is_page_full:
+                        break
+                    revision = change.revision
+                    revision_rows = 0
+                    revision_bytes = 0
+                elif revision_rows >= rows_max or revision_bytes >= bytes_max:
+                    return changes  # the next page continues this revision
+                changes.append(change)
+                next_row = change.row + 1
+                page_bytes += len(change.record)
+                revision_rows += 1
+                revision_bytes += len(change.record)
+            else:
+                if next_row < end:
+                    raise StateCorrupt(f"row {next_row} is missing")
         if changes:
             self._next_revision = revision + 1
-            self._next_row = start
+            self._next_row = next_row
         return changes
 
     def position_after(self, last: Change) -> tuple[int, int]:
@@ -152,14 +163,28 @@ def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, li
     for page in keyspace.pages_by_id(range(keyspace.rows.next_row_id)):
         for key, header in page:
             if key.startswith(prefix):
-                sums = usage.setdefault(key[: key.find(b"/", len(prefix), length_max) + 1 or length_max], [0, 0, 0])
-                is_live = keyspace.live_header(key) == header
-                sums[0] += is_live
-                sums[1 if is_live else 2] += len(key) + header.value_length
+                slash = key.find(b"/", len(prefix), length_max)
+                name = key[:length_max] if slash < 0 else key[: slash + 1]
+                size_bytes = len(key) + header.value_length
+                if keyspace.live_header(key) == header:
+                    _add_usage(usage, name, keys=1, live_bytes=size_bytes)
+                else:
+                    _add_usage(usage, name, history_bytes=size_bytes)
         yield len(page)
         while len(usage) > _PREFIXES_MAX:
-            length_max, longer, usage = max(map(len, usage)) - 1, usage, {}
+            length_max = max(map(len, usage)) - 1
+            longer = usage
+            usage = {}
             for name, sums in longer.items():
-                usage[name[:length_max]] = list(map(add, sums, usage.get(name[:length_max], (0, 0, 0))))
+                _add_usage(usage, name[:length_max], *sums)
             yield len(longer)
     return usage
+
+
+def _add_usage(
+    usage: dict[bytes, list[int]], name: bytes, keys: int = 0, live_bytes: int = 0, history_bytes: int = 0
+) -> None:
+    sums = usage.setdefault(name, [0, 0, 0])
+    sums[0] += keys
+    sums[1] += live_bytes
+    sums[2] += history_bytes

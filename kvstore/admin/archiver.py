@@ -560,7 +560,8 @@ class Archiver(Collector):
         self._location.delete(file.name)
 
     def _drill(self) -> None:
-        if (tip := self._tip) is None or tip.file.end != tip.page.applied_end:
+        tip = self._tip
+        if tip is None or tip.file.end != tip.page.applied_end:
             raise AdminError("the archiver has not caught up with the cluster")
         archive = Archive(self._location, logger.warning, end=tip.file.end)
         try:

@@ -190,7 +190,8 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
     if abs(node.clock_offset_s) > _CLOCK_OFFSET_MAX_S:
         yield Finding(f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both")
     syncs = node.value("etcd_disk_wal_fsync_duration_seconds_count")
-    if syncs and (mean_s := node.value("etcd_disk_wal_fsync_duration_seconds_sum") / syncs) > _SYNC_MEAN_MAX_S:
+    mean_s = node.value("etcd_disk_wal_fsync_duration_seconds_sum") / syncs if syncs else 0.0
+    if mean_s > _SYNC_MEAN_MAX_S:
         yield Finding(
             f"a log sync takes {mean_s * 1000:.0f} ms on average", "give the data directory an SSD of its own"
         )

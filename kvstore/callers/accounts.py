@@ -160,8 +160,10 @@ class Account(_Branch):
     def log_in(self, user: str) -> None:
         """Charge `user` from now on or, with the empty name of a cluster without authentication, the host."""
         kind: Kind = "user" if user else "host"
-        if not self.is_exempt and (self.caller.kind != kind or self.caller.name != (user or self.host)):
-            self.move_to(self.scheduler.group(self.scheduler.root, kind, user or self.host))
+        name = user or self.host
+        is_logged_in = self.caller.kind == kind and self.caller.name == name
+        if not self.is_exempt and not is_logged_in:
+            self.move_to(self.scheduler.group(self.scheduler.root, kind, name))
 
     def log_out(self) -> None:
         """Return to the anonymous pool."""
@@ -649,7 +651,10 @@ class Scheduler:
             return
         self.left_s = min(max(paused_s, TURN_S), 2 * TURN_S)
         try:
-            while self.left_s > 0 and (work := self.root.next_slice(self.clock())) is not None:
+            while self.left_s > 0:
+                work = self.root.next_slice(self.clock())
+                if work is None:
+                    break
                 work()
         finally:
             if self.root.queue:

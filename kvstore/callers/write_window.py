@@ -99,7 +99,9 @@ class WriteWindow:
         """Admit writes, or return None if they must `wait`. A caller with nothing in flight is always admitted."""
         if account.is_exempt:
             return Ticket(account, None, units, 0.0, 0.0)
-        if (caller := account.caller) in self._shares and (self._waiting.get(caller) or self._is_full(caller)):
+        caller = account.caller
+        has_writes_in_flight = caller in self._shares
+        if has_writes_in_flight and (self._waiting.get(caller) or self._is_full(caller)):
             if self._reserved[caller] + units > _RESERVE_UNITS:
                 return None
             self._reserved[caller] += units

@@ -71,7 +71,8 @@ def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
     """
     authority = Authority(certs_dir)
     for node_id, hosts in _parse_nodes(nodes).items():
-        if not hosts and (path := authority.directory.node(node_id).cert).exists():
+        path = authority.directory.node(node_id).cert
+        if not hosts and path.exists():
             hosts.extend(_describe_certificates(path)[0]["hosts"])
         _report_written(authority.issue_node(node_id, hosts, days=days))
 

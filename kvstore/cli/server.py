@@ -85,7 +85,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     valid_names = sorted(str(option.name) for option in context.command.params if option.expose_value)
     booleans = {option.name for option in context.command.params if option.type.name == "boolean"}
     for option in context.command.params:
-        if isinstance(option, ListOption) and isinstance(items := settings.get(str(option.name)), list):
+        items = settings.get(str(option.name))
+        if isinstance(option, ListOption) and isinstance(items, list):
             settings[str(option.name)] = ",".join(map(str, items))
     for name, value in settings.items():
         if name not in valid_names:

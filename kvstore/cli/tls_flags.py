@@ -122,7 +122,8 @@ class TlsFlags:
 
     def _require(self, needed: tuple[str, ...], *, if_any: tuple[str, ...]) -> None:
         given = [name for name in if_any if getattr(self, name)]
-        if given and (missing := [name for name in needed if not getattr(self, name)]):
+        missing = [name for name in needed if not getattr(self, name)]
+        if given and missing:
             raise ConfigError(f"--{given[0]} needs --{' and --'.join(missing)}".replace("_", "-"))
 
     def _config(self, cert: str, key: str, *, ca: str | None, crl: str | None) -> TlsConfig:

@@ -187,7 +187,10 @@ class EmbeddedReads:
     def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:  # noqa: D102
         cache = self._cache
         self._keys_until_pause -= 1
-        if cache is None or self._keys_until_pause < 0 or (entry := cache.load(key)) is None:
+        if cache is None or self._keys_until_pause < 0:
+            return False
+        entry = cache.load(key)
+        if entry is None:
             return False
         index, cell, kv = entry
         return kv if cache.table.is_valid() and cache.table.words[index] == cell else False

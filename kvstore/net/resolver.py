@@ -62,7 +62,8 @@ class Resolver:
             self._lookups[host] = asyncio.create_task(self._look_up(host), name=f"lookup of {host}")
         lookup = self._lookups[host]
         await asyncio.wait([lookup], timeout=_PATIENCE_S if host in self._addresses else None)
-        if lookup.done() and (error := lookup.result()) is not None:
+        error = lookup.result() if lookup.done() else None
+        if error is not None:
             raise error
         return self._addresses[host]
 

@@ -66,7 +66,10 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
 
 def notify_systemd_if_led(node: Node) -> None:
     """Report readiness once there is a leader, as etcd does, so that `systemctl restart` waits for a quorum."""
-    if node.replica.status().leader is not None and (address := os.environ.pop("NOTIFY_SOCKET", None)):
+    if node.replica.status().leader is None:
+        return
+    address = os.environ.pop("NOTIFY_SOCKET", None)  # removed, so that systemd is told only once
+    if address:
         start_in_own_thread(_notify_systemd, address)
 
 

@@ -538,7 +538,10 @@ def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
 
 def _check_has_no_peers(data_dir: Path) -> None:
     meta = try_read_meta(data_dir / "acceptor.db", immutable=True)
-    if meta and meta.cluster_info and len(members := meta.cluster_info.configuration.members) > 1:
+    if meta is None or meta.cluster_info is None:
+        return
+    members = meta.cluster_info.configuration.members
+    if len(members) > 1:
         raise ConfigError(
             f"{data_dir} belongs to node {meta.identity.node_id} of a cluster of {len(members)}; "
             "pass its --id, and --peers or --listen-peer"

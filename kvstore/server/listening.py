@@ -28,7 +28,10 @@ def _check_ports(config: ServerConfig) -> None:
     listeners = {"--listen-client": config.client_listeners, config.listen_peer_flag: config.peer_listeners}
     for flag, addresses in listeners.items():
         for address in addresses:
-            if not address.is_unix and (problem := check_bind(str(address))):
+            if address.is_unix:
+                continue
+            problem = check_bind(str(address))
+            if problem:
                 remedies = _find_other_client_port(config) if config.client_listeners == (address,) else ()
                 if flag == "--peers":
                     problem += (

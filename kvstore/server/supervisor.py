@@ -80,7 +80,8 @@ class Supervisor:
             yield
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled() or (error := task.exception()) is None:
+        error = None if task.cancelled() else task.exception()
+        if error is None:
             return
         if task.cancelling() and isinstance(error, ApiError):
             return  # a write that is cancelled before it was proposed raises ApiError, not CancelledError

@@ -220,7 +220,8 @@ class Executor:
         return ResponseHeader(revision=self._keyspace.revision)
 
     def _put(self, request: PutRequest) -> PutResponse:
-        if request.lease or request.prev_kv or request.ignore_value or request.ignore_lease or not request.key:
+        has_options = request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
+        if has_options or not request.key:
             check_put(request)
             check_put_lease(self._keyspace, request)
             check_key_exists_if_required(self._keyspace, request)

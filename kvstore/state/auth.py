@@ -193,7 +193,10 @@ class Auth:
         permitted = permissions.readable if read else permissions.writable
         # One key vouches for its whole permitted interval, or attaching n keys to a lease would take n² checks.
         start: bytes | None = b""
-        while start is not None and (keys := self._keyspace.index.lease_page(lease_id, start, 1)):
+        while start is not None:
+            keys = self._keyspace.index.lease_page(lease_id, start, 1)
+            if not keys:
+                break
             interval = permitted.interval_around(keys[0])
             if interval is None:
                 raise PermissionDenied

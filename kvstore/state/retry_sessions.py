@@ -290,10 +290,12 @@ class RetrySessions:
         """Evict the oldest responses until the cache fits its size limit or holds only the newest response."""
         sizes = session.sizes
         bytes_max = self._limits.response_bytes_per_session_max
-        while sizes and (
-            sizes[0][0] <= session.evicted_through
-            or (session.cached_bytes > bytes_max and sizes[0][0] < session.highest_sequence)
-        ):
+        while sizes:
+            oldest_sequence = sizes[0][0]
+            is_evicted = oldest_sequence <= session.evicted_through
+            must_make_room = session.cached_bytes > bytes_max and oldest_sequence < session.highest_sequence
+            if not is_evicted and not must_make_room:
+                break
             sequence, size = sizes.pop(0)
             session.cached_bytes -= size
             session.evicted_through = max(session.evicted_through, sequence)

@@ -200,7 +200,9 @@ def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, 
     value = request.value
     lease = request.lease
     size = len(key)
-    if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := keyspace.live_header(key)):
+    reads_existing_key = request.prev_kv or request.ignore_value or request.ignore_lease
+    header = keyspace.live_header(key) if reads_existing_key else None
+    if header is not None:
         if request.prev_kv:
             response.MergeFromString(_previous_record(keyspace, key, header, budget))
             size += header.value_length

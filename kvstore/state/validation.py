@@ -69,7 +69,9 @@ def check_command(command: object) -> tuple[bytes, ...] | None:
         check_delete_range(command)
         if command.prev_kv:
             return None if command.range_end else (command.key,)
-    if (type(command) is PutBatch and not all(command.keys[:])) or (type(command) is Increment and not command.key):
+    if type(command) is PutBatch and not all(command.keys[:]):
+        raise KeyNotProvided
+    if type(command) is Increment and not command.key:
         raise KeyNotProvided
     return ()
 

@@ -157,7 +157,8 @@ class Calls:
 
     def on_trailers(self, flags: int, stream_id: int) -> None:
         """Handle a stream's second header block, whose content is ignored."""
-        if (stream := self.streams.get(stream_id)) is None or stream.half_closed:
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.half_closed:
             self._check_closed_locally(stream_id)
             return
         if not flags & END_STREAM:
@@ -166,7 +167,8 @@ class Calls:
 
     def on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Handle a DATA frame and emit events for the messages that it completes."""
-        if (stream := self.streams.get(stream_id)) is None or stream.half_closed:
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.half_closed:
             self._check_closed_locally(stream_id)
             return
         if stream.reader is None:

@@ -156,7 +156,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise ConnectionResetError("the connection was closed during the TLS handshake")
 
     def _send_records(self) -> None:
-        if (records := self._outgoing.read()) and not (self._is_half_closed or self._socket.is_closing()):
+        records = self._outgoing.read()
+        if records and not (self._is_half_closed or self._socket.is_closing()):
             self._socket.write(records)
 
     def _fail(self, error: ssl.SSLError) -> None:

@@ -132,7 +132,10 @@ class TlsCredentials:
 
     def _load_revocations(self) -> None:
         path = self.config.crl_file
-        if path is not None and (content := _read(path)) != self._crl_content:
+        if path is None:
+            return
+        content = _read(path)
+        if content != self._crl_content:
             self._revoked = _parse(parse_revoked, content, f"{path} is not a certificate revocation list")
             self._crl_content = content
 

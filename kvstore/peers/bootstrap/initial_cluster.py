@@ -345,7 +345,8 @@ async def bootstrap_cluster(
             await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
             # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
             # there are any, and otherwise those that have not confirmed.
-            if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
+            missing = {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}
+            if missing:
                 waiting = f"waiting for initial members {_format_peers(missing)}"
                 report("; ".join([waiting, f"a new cluster needs all {len(bootstrap.peers)}", *bootstrap.differences]))
 

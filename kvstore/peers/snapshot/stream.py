@@ -267,7 +267,10 @@ class FrameDecoder:
         """Yield the frames that `data` completes, or raise `InvalidSnapshot`."""
         buffer = self._buffer
         buffer += data
-        while not self.has_ended and len(buffer) >= (start := len(self._prefix) + _FRAME_HEADER.size):
+        while not self.has_ended:
+            start = len(self._prefix) + _FRAME_HEADER.size
+            if len(buffer) < start:
+                break
             kind, length, checksum = _FRAME_HEADER.unpack_from(buffer, len(self._prefix))
             is_first = bool(self._prefix)
             is_summary = kind == FrameKind.SUMMARY

@@ -87,7 +87,8 @@ class HostMonitor:
 
     def poll(self, leader: AcceptorId | None) -> None:
         """Check on the presumed leader, and probe it if its heartbeat is overdue."""
-        if leader is None or (traffic := self._traffic(leader)) is None:
+        traffic = None if leader is None else self._traffic(leader)
+        if leader is None or traffic is None:
             self._last_heard = None
             return
         if self._last_heard != (leader, traffic.received):

@@ -72,7 +72,8 @@ class PeerCertificateChecker:
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
         problem = certificate.node_mismatch_reason(node_id, known or [claimed_address])
-        if problem and known and certificate.is_server_certificate and not certificate.node_ids:
+        is_identified_by_host = certificate.is_server_certificate and not certificate.node_ids
+        if problem and known and is_identified_by_host:
             return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
         return problem
 

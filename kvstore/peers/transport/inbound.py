@@ -144,7 +144,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
         if not self._calls.last_stream_id:  # no call has been opened yet
             warn_if_tls_on_plaintext_port(data, self._transport)
         now = self._loop.time()
-        if acknowledges := now >= self._next_ack_at and self._ack_stream_id in self._handlers:
+        acknowledges = now >= self._next_ack_at and self._ack_stream_id in self._handlers
+        if acknowledges:
             self._next_ack_at = now + ACK_INTERVAL_S
             self._calls.send(self._ack_stream_id, b"")
         for event in self._receive(data):

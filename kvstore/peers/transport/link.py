@@ -191,7 +191,8 @@ class _LinkCall(asyncio.Protocol):
         self.end(str(error or "the peer closed the connection"))
 
     def _write(self) -> None:
-        if (output := self._call.take_output()) and self._transport is not None and not self._transport.is_closing():
+        output = self._call.take_output()
+        if output and self._transport is not None and not self._transport.is_closing():
             self._transport.write(output)
 
 

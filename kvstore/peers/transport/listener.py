@@ -238,7 +238,8 @@ class PeerListener:
         if frame.HasField("handshake"):
             handshake = handshake_from_wire(frame)
             _check_refresh(stream.handshake, handshake)
-            if (rejection := self._verify(handshake)) is not None and rejection.diverged_slot is not None:
+            rejection = self._verify(handshake)
+            if rejection is not None and rejection.diverged_slot is not None:
                 self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
                 raise CallRejected(Code.FAILED_PRECONDITION, rejection.reason)
             stream.handshake = handshake

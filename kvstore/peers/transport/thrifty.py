@@ -134,7 +134,8 @@ class ThriftySender:
         """
         if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
             return to not in self._with_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
-        if type(message) is Heartbeat and self._read_majority.excludes(to) and (last := self._last_heartbeat.get(to)):
+        if type(message) is Heartbeat and self._read_majority.excludes(to) and to in self._last_heartbeat:
+            last = self._last_heartbeat[to]
             # A heartbeat announces that the slots below `decided_end` are decided.
             reports_nothing_new = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)
             return reports_nothing_new and message.sent_at < last.sent_at + DELAY_MAX_S

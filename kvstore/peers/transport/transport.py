@@ -260,7 +260,10 @@ class PeerTransport:
 
     def traffic(self, peer: AcceptorId) -> Traffic | None:
         """Return the state of the consensus connection to `peer`, counting its messages on the others as received."""
-        if peer not in self._links or (traffic := self._links[peer][Channel.CONSENSUS].traffic()) is None:
+        if peer not in self._links:
+            return None
+        traffic = self._links[peer][Channel.CONSENSUS].traffic()
+        if traffic is None:
             return None
         return traffic._replace(received=traffic.received + self.bytes_received(peer))
 

@@ -498,7 +498,9 @@ def _check_support(target: ClusterConfiguration, progress: ClusterProgress, live
     The last report of a silent member proves nothing: it may have been stopped to go back to the previous release.
     """
     started = target.storage_ids
-    if older := tuple(m for m in started if m in live and _state(progress.reports[m]).version < target.version):
+    running = [member for member in started if member in live]
+    older = tuple(member for member in running if _state(progress.reports[member]).version < target.version)
+    if older:
         return Refusal(
             RefusalReason.VERSION,
             f"cluster version {target.version} needs the new release on every member; "

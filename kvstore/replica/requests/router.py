@@ -184,7 +184,10 @@ class Router:
         self._end_backoff_if_due(now)
         self._retry_forwards(now)
         if self._paxos.is_leader:
-            while self._paxos.proposal_capacity and (proposal := self._writes.queue.take(now)) is not None:
+            while self._paxos.proposal_capacity:
+                proposal = self._writes.queue.take(now)
+                if proposal is None:
+                    break
                 self._proposals.propose(proposal, now)
         else:
             self._forward(is_due=True, now=now)
@@ -258,7 +261,10 @@ class Router:
             for forwarded in queue.take_received_forwards():
                 self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
         if is_due and (leader := self._available_leader()) is not None:
-            while queue.request_count and (taken := queue.take(now)) is not None:
+            while queue.request_count:
+                taken = queue.take(now)
+                if taken is None:
+                    break
                 self._send(leader, Forward(self._writes.forwards.track(taken.local, now), taken.batch))
 
     def _next_forward_at(self) -> float:

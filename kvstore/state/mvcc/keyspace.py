@@ -242,9 +242,10 @@ class Keyspace:
     def pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, RowHeader]]]:
         """Yield the keys and headers of the existing rows with the given ids, in pages."""
         start = ids.start
-        while start < ids.stop and (
-            page := self.rows.page(start, ids.stop, rows_max=_PAGE_ROWS, bytes_max=_PAGE_BYTES)
-        ):
+        while start < ids.stop:
+            page = self.rows.page(start, ids.stop, rows_max=_PAGE_ROWS, bytes_max=_PAGE_BYTES)
+            if not page:
+                return
             yield page
             start = page[-1][1].row + 1
 

@@ -112,7 +112,8 @@ class LocalCluster(Cluster):
 
     def process_state(self, node_id: int) -> ProcessState:
         """Return the state of a node's process."""
-        if (process := self.process(node_id)) is None or not processes.is_alive(process):
+        process = self.process(node_id)
+        if process is None or not processes.is_alive(process):
             return ProcessState.DEAD
         return ProcessState.PAUSED if is_paused(process) else ProcessState.RUNNING
 
@@ -298,6 +299,7 @@ def _read(data_dir: Path) -> _State | None:
 
 
 def _read_running(data_dir: Path) -> _State:
-    if (state := _read(data_dir)) is None or state.supervisor is None:
+    state = _read(data_dir)
+    if state is None or state.supervisor is None:
         raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")
     return state

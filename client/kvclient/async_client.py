@@ -46,8 +46,9 @@ from kvclient.model.transaction import ClientTransaction, Put, TransactionBuilde
 from kvclient.model.values import (
     BYTES,
     Codec,
+    UndecodableValue,
     check_codec,
-    decode_kv,
+    decode_entry,
     decode_range,
     decode_txn,
     decode_value,
@@ -364,7 +365,10 @@ class AsyncClient(Generic[V]):
             kvs = await ask_node()
         else:
             kvs = await self._local_reads.read(stored_keys, ask_node)
-        return [self._decode(kv) for kv in kvs]
+        try:
+            return [self._decode(kv) for kv in kvs]  # copies each entry at most once
+        except UndecodableValue:
+            return [kv and decode_entry(self._values, calls.strip_namespace(kv, self.prefix)) for kv in kvs]
 
     async def _get_many_from_node(
         self, stored_keys: list[bytes], revision: int, deadline: float, *, serializable: bool
@@ -515,7 +519,7 @@ class AsyncClient(Generic[V]):
         """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
 
         The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
-        write is overwritten, as by `put`.
+        write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
 
         Args:
             prune: A prefix of all the keys. The other keys under it are deleted, unless they have a lease.
@@ -750,6 +754,7 @@ class AsyncClient(Generic[V]):
         to: Moment | None = None,
         *,
         prefix: bool = False,
+        changes: Iterable[int] | None = None,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
         atomic: bool = True,
@@ -757,13 +762,14 @@ class AsyncClient(Generic[V]):
     ) -> Plan[V]:
         """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
-        The rollback is a new write, so watchers see it and it can be rolled back too. A value that `history` lists
-        can be restored even if its revision has been compacted; for a prefix, see `Plan.gap`.
+        The rollback is a new write, so watchers see it and it can be rolled back too. If the moment has been compacted,
+        a prefix is refused, and a single key is restored only if compaction kept its value of that moment.
 
         Args:
             to: The moment whose values to restore; by default, the one before the last change of a key without a lease.
             prefix: Include all keys that start with `key`.
-            dry_run: Write nothing, but let the server check the size and the permissions.
+            changes: Instead of `to`, the revisions to undo, such as `Plan.revisions`. All other changes stay.
+            dry_run: Only read, which needs no permission to write.
             unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
             atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
                 are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one.
@@ -772,12 +778,17 @@ class AsyncClient(Generic[V]):
         Raises:
             OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
                 the cluster's first write; to delete the keys, pass revision 1.
-            PlanConflict: If the keys changed after `unchanged_since`, or during the call.
-            PlanTooLarge: If the writes do not fit in one transaction.
+            PlanConflict: If the keys changed after `unchanged_since` or `changes`, or during the call.
+            PlanTooLarge: If the writes, and a comparison for each key that stays, do not fit in one transaction.
             UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
         """
         history = self._history(key, timeout, prefix=prefix)
-        work = history.rollback(to, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
+        if changes is None:
+            work = history.rollback(to, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
+        elif to is None:
+            work = history.undo(changes, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
+        else:
+            raise ValueError("pass either `to` or `changes`, not both")
         return decode_plan(self._values, await self._dispatcher.run_on_loop(work))
 
     # Leases and coordination
@@ -963,7 +974,7 @@ class AsyncClient(Generic[V]):
         while scan.next_page_call is not None:
             page = await self._run(scan.next_page_call, timeout)
             for kv in scan.consume_page(page):
-                yield decode_kv(values, calls.strip_namespace(kv, self.prefix))
+                yield decode_entry(values, calls.strip_namespace(kv, self.prefix))
 
 
 class AsyncNamespace(AsyncClient[V]):

@@ -64,7 +64,15 @@ class RetrySessionExpired(UnknownOutcome):
 
 
 class PartlyApplied(UnknownOutcome):
-    """A change in several steps failed after the first. The message says how far it got, and how to undo that."""
+    """A change in several steps failed after the first.
+
+    Attributes:
+        revisions: The revisions of the steps that are known to be written. `rollback(changes=revisions)` undoes them.
+    """
+
+    def __init__(self, *, code: Code, message: str, endpoint: str, revisions: tuple[int, ...] = ()) -> None:
+        super().__init__(code=code, message=message, endpoint=endpoint)
+        self.revisions = revisions
 
     def __str__(self) -> str:
         return KvError.__str__(self)

@@ -6,7 +6,7 @@ from kvclient.api.cluster import AsyncCluster
 from kvclient.api.history import Change, Diff, Moment
 from kvclient.api.lease import AsyncLease
 from kvclient.api.maintenance import AsyncMaintenance
-from kvclient.api.plan import Difference, HistoryGap, Plan
+from kvclient.api.plan import Difference, Plan
 from kvclient.api.watch import AsyncWatch
 from kvclient.async_client import AsyncNamespace, AsyncTransaction
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
@@ -83,7 +83,6 @@ __all__ = [
     "Event",
     "Group",
     "GroupMember",
-    "HistoryGap",
     "KeyValue",
     "Leadership",
     "Lease",

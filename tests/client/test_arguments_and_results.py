@@ -214,12 +214,10 @@ def test_undecodable_value_names_its_key_and_spares_the_others(kv):
     with typed.watch("", prefix=True) as watch:
         kv.put("bad", "{")
         typed.put("good", 1)
-        for operation in (lambda: typed.get("bad"), lambda: typed.update("bad", str), lambda: next(watch)):
+        for operation in (lambda: typed.get("bad"), lambda: typed.update("bad", str), lambda: next(watch).value):
             with pytest.raises(UndecodableValue, match="value of bad"):
                 operation()
         assert next(watch).value == 1
-    with pytest.raises(UndecodableValue, match="committed at revision"):
-        typed.txn().then(Put("good", 1), Get("bad")).commit()
     with pytest.raises(TypeError, match=r"kvclient\.JSON"):
         kv.namespace("", values="yaml")
 
@@ -268,7 +266,7 @@ def test_typed_namespace_can_be_read_while_it_holds_something(kv, values, holder
 def test_undecodable_value_on_a_lease_is_still_an_error(kv):
     kv.put("held/1", "{", ttl=60)
     with pytest.raises(UndecodableValue):
-        kv.namespace("", values=JSON).get("", prefix=True)
+        _ = kv.namespace("", values=JSON).get("", prefix=True)[0].value
 
 
 def test_version():

@@ -1,11 +1,13 @@
 """Every call that takes or returns a value uses the `values` format. The calls are found by their signatures."""
 
+import copy
 import inspect
 import re
 from fractions import Fraction
+from itertools import islice
 
 import pytest
-from kvclient import Client, Codec, Compare, Get, Put, types
+from kvclient import Client, Codec, Compare, Get, Put, UndecodableValue, types
 
 from tests.virtual.threaded import InProcessCluster
 
@@ -101,4 +103,31 @@ def test_rollback_repairs_a_value_that_the_format_rejects(raw):
     raw.put("k", "1/2")
     raw.put("k", "1/Z")
     (difference,) = raw.namespace("", values=FRACTIONS).rollback("k").differences
-    assert (difference.old.value, difference.new.value) == (b"1/Z", OLD)
+    assert difference.new.value == OLD
+
+
+# Each returns the entries of the keys "bad" and "good".
+LISTINGS = {
+    "get": lambda kv: kv.get("", prefix=True),
+    "get_many": lambda kv: kv.get_many(["bad", "good"]),
+    "range": lambda kv: kv.range("", None),
+    "scan": lambda kv: kv.scan(""),
+    "txn": lambda kv: kv.txn().then(Get("", prefix=True), Put("other", NEW)).commit().results[0],
+    "watch": lambda kv: [event.kv for event in islice(kv.watch("", prefix=True, start_revision=1), 2)],
+    "history": lambda kv: [change.kv for change in kv.history("", prefix=True)],
+    "diff": lambda kv: [item.new for item in kv.diff("", 1, prefix=True)],
+    "rollback": lambda kv: [item.old for item in kv.rollback("", 1, prefix=True).differences],
+    "put_many": lambda kv: [item.old for item in kv.put_many({"bad": NEW, "good": NEW}).differences],
+}
+
+
+@pytest.mark.parametrize("name", LISTINGS)
+def test_undecodable_entry_is_listed_and_only_its_value_raises(raw, name):
+    revision = raw.txn().then(Put("bad", "1/Z"), Put("good", "1/2")).commit().revision
+    bad, good = LISTINGS[name](raw.namespace("", values=FRACTIONS))
+    assert (bad.key, bad.mod_revision, good.value) == (b"bad", revision, OLD)
+    assert "1/Z" in repr(bad)
+    assert {copy.deepcopy(bad)} == {bad}
+    with pytest.raises(UndecodableValue) as raised:
+        _ = bad.value
+    assert (raised.value.key, raised.value.value) == (b"bad", b"1/Z")

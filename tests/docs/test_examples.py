@@ -84,6 +84,8 @@ class Shell:
             self._last_output = output = subprocess.check_output(
                 command, shell=True, text=True, timeout=2 * WAIT_S, cwd=self._directory, env=self._env
             )
+            # A printed command names the cluster, which for etcd is not at the ports of the pages.
+            expected = re.sub(r"(?<=--endpoints )\S+", self._env["KV_ENDPOINTS"], expected)
             assert not expected or _TIME.sub("", output) == _TIME.sub("", expected), command
         if removal := re.fullmatch(r"kv-client member remove (\d+)", command):
             (removed,) = (server for server in self.servers if server.args[1:3] == ["--id", removal[1]])

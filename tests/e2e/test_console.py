@@ -268,7 +268,7 @@ def test_deleted_key_is_found_and_restored_by_the_copied_command(page, client, s
     page.get_by_role("button", name="Copy").click()
     page.get_by_label("Key prefix").press("ControlOrMeta+v")
     command = page.get_by_label("Key prefix").input_value().replace("rollback", "rollback --yes")
-    environment = {"KV_ENDPOINTS": client.endpoints[0], "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+    environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
     subprocess.run([shell, "-c", command], env=environment, check=True)
     assert client.get(key).value == b"good"
 

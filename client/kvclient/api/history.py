@@ -4,15 +4,16 @@ All three are built on etcd's reads, watches and transactions, so they need exac
 Only times and authors come from a service that etcd lacks.
 
 Compaction keeps the last put of each key that still exists. The server refuses to read at the revisions of these puts,
-but they are part of the history, so older revisions are reconstructed from them as far as that is possible.
+but such a put proves the value of its key from then until the compaction. Nothing proves which keys a prefix had at a
+compacted revision, because those that were deleted have left no trace.
 """
 
 import re
-from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import groupby
 from typing import Final, Generic, TypeAlias
 
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
@@ -21,13 +22,23 @@ from kvproto.methods import PATHS
 from kvclient._connection import calls
 from kvclient._connection.clock import monotonic
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.plan import Difference, HistoryGap, KeyReader, Pairs, Plan, Planner, differs, is_leased, pair_up
+from kvclient.api.plan import (
+    Difference,
+    KeyReader,
+    Pairs,
+    Plan,
+    Planner,
+    decode_difference,
+    differs,
+    is_leased,
+    pair_up,
+)
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import Code, Compacted, DeadlineExceeded, FutureRevision, OutOfRange, Unsupported
+from kvclient.errors import Code, Compacted, DeadlineExceeded, FutureRevision, OutOfRange, PlanConflict, Unsupported
 from kvclient.model.arguments import Duration
-from kvclient.model.keys import Text, key_or_prefix, to_bytes, to_printable
+from kvclient.model.keys import Text, key_or_prefix, single_key, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, V
-from kvclient.model.values import BYTES, Codec, decode_kv
+from kvclient.model.values import BYTES, Codec, decode_entry
 
 __all__ = ["Change", "Diff", "Moment", "format_time", "parse_moment"]
 
@@ -86,15 +97,11 @@ class Change(Event[V]):
 
 @dataclass(frozen=True, slots=True)
 class Diff(Generic[V]):
-    """The `differences`, in key order, between the revisions `since` and `until`. It iterates over them.
-
-    If a prefix was compared at a compacted revision, `gap` says what is unknown about it.
-    """
+    """The `differences`, in key order, between the revisions `since` and `until`. It iterates over them."""
 
     since: int
     until: int
     differences: tuple[Difference[V], ...]
-    gap: HistoryGap | None = None
 
     def __iter__(self) -> Iterator[Difference[V]]:
         return iter(self.differences)
@@ -109,7 +116,6 @@ class _State:
 
     revision: int
     read_revision: int
-    gap: HistoryGap | None = None
 
 
 class History(Generic[V]):
@@ -144,11 +150,9 @@ class History(Generic[V]):
         changes: list[Change[V]] = []
         for event, (time_ms, author) in zip(events, await self._stamps(events), strict=True):
             time = _EPOCH + time_ms * _MILLISECOND if time_ms else None
-            changes.append(Change(event.key, event.revision, self._decode(event.kv), time=time, author=author))
+            kv = None if event.kv is None else decode_entry(self._values, event.kv)
+            changes.append(Change(event.key, event.revision, kv, time=time, author=author))
         return changes
-
-    def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
-        return None if kv is None else decode_kv(self._values, kv)
 
     async def _stamps(self, events: list[Event[bytes]]) -> list[tuple[int, str]]:
         """Return each event's Unix time in milliseconds, which is 0 if unknown, and its author."""
@@ -201,19 +205,18 @@ class History(Generic[V]):
         call = calls.Call(PATHS["History/RevisionAt"], request, RevisionAtResponse, lambda found: found, is_read=True)
         return await self._connections.run_unary(call, self._timeout_s)
 
-    async def _locate(self, moment: Moment) -> _State:
-        """Find a moment that may have been compacted. Such a time gets the revision of the last put kept before it."""
+    async def _split_kept_puts(self, moment: Moment, oldest: int) -> tuple[list[Event[bytes]], list[Event[bytes]]]:
+        """Return the puts kept at revision `oldest` that are known to be no later than `moment`, and the others."""
+        puts = await self._kept_puts(oldest)
         moment = parse_moment(moment) if isinstance(moment, str) else moment
-        with suppress(Compacted):
-            revision = await self.revision_at(moment)
-            return _State(revision, revision)
         if isinstance(moment, int):
-            return _State(moment, (await self._span()).oldest_revision)
-        found = await self._look_up_time(moment)
-        puts = await self._kept_puts(found.oldest_revision)
-        stamped = zip(puts, await self._stamps(puts), strict=True)
-        earlier = [put.revision for put, (time_ms, _) in stamped if time_ms <= found.time_ms]
-        return _State(max(earlier, default=0), found.oldest_revision)
+            revision = moment
+        else:
+            limit_ms = (await self._look_up_time(moment)).time_ms
+            stamped = zip(puts, await self._stamps(puts), strict=True)
+            revision = max((put.revision for put, (time_ms, _) in stamped if 0 < time_ms <= limit_ms), default=0)
+        count = sum(put.revision <= revision for put in puts)
+        return puts[:count], puts[count:]
 
     async def _kept_puts(self, compact_revision: int) -> list[Event[bytes]]:
         """Return the puts that compaction kept, oldest first. A watch does not replay them."""
@@ -223,10 +226,13 @@ class History(Generic[V]):
     async def _next_events(self, since: Moment | None) -> list[Event[bytes]] | None:
         if not self._last_revision:
             self._last_revision = await self._current_revision()
-            start = await self._locate(1 if since is None else since)
-            self._next_revision = start.read_revision + 1
-            if start.revision < start.read_revision:
-                return [put for put in await self._kept_puts(start.read_revision) if put.revision > start.revision]
+            since = 1 if since is None else since
+            try:
+                self._next_revision = await self.revision_at(since) + 1
+            except Compacted as error:
+                self._next_revision = error.compact_revision + 1
+                _, later_puts = await self._split_kept_puts(since, error.compact_revision)
+                return later_puts
         if self._next_revision > self._last_revision:
             return None
         events, self._next_revision = await self._replay(self._next_revision, self._last_revision)
@@ -261,15 +267,15 @@ class History(Generic[V]):
         old = await self._state_at(since)
         new = await self._state_at(await self._current_revision() if until is None else until)
         differences = [
-            Difference(item.key, self._decode(item.old), self._decode(item.new))
+            decode_difference(self._values, item)
             async for item in pair_up(self._scan(old), self._scan(new))
             if differs(item)
         ]
-        return Diff(old.revision, new.revision, tuple(differences), old.gap or new.gap)
+        return Diff(old.revision, new.revision, tuple(differences))
 
     async def rollback(self, to: Moment | None, *, unchanged_since: Moment | None, dry_run: bool, atomic: bool) -> Plan:
         """Restore the values of a moment. See `Client.rollback`."""
-        base = await (self._current_revision() if unchanged_since is None else self.revision_at(unchanged_since))
+        base = await self._base_revision(unchanged_since)
         if to is None:
             to = await self._before_last_change(base)
         moment = parse_moment(to) if isinstance(to, str) else to
@@ -282,7 +288,71 @@ class History(Generic[V]):
             raise OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
         planner = Planner(self._reader, partial(self._compare, target=target), self._keys)
         plan = await planner.run(base, dry_run=dry_run, atomic=atomic)
-        return replace(plan, to=target.revision, gap=target.gap)
+        return replace(plan, to=target.revision)
+
+    async def undo(
+        self, changes: Iterable[int], *, unchanged_since: Moment | None, dry_run: bool, atomic: bool
+    ) -> Plan:
+        """Undo the writes of some revisions, and no others. See `Client.rollback`."""
+        effects = await self._net_effects(set(changes))
+        base = await self._base_revision(unchanged_since)
+        if not effects:
+            return Plan(base, (), ())
+        keys = [self._namespace + effect.key for effect in effects]
+
+        async def compare(revision: int) -> Pairs:
+            current = {kv.key: kv async for kv in self._reader.get_each(keys, revision)}
+            for effect in effects:
+                item = Difference(effect.key, current.get(effect.key), effect.old)
+                if _is_restored(item):
+                    self._require_still_has(effect, item.old)
+                yield item
+
+        return await Planner(self._reader, compare, single_key(keys[0])).run(base, dry_run=dry_run, atomic=atomic)
+
+    async def _net_effects(self, revisions: set[int]) -> list[Difference[bytes]]:
+        """Return the keys that `revisions` have changed, in order, each as it was before and after them."""
+        effects: dict[bytes, Difference[bytes]] = {}
+        async for revision, events in self._replay_only(revisions):
+            keys = sorted(self._namespace + event.key for event in events)
+            before = {kv.key: kv async for kv in self._reader.get_each(keys, revision - 1)}
+            for event in events:
+                old = before.get(event.key)
+                if earlier := effects.get(event.key):
+                    self._require_still_has(earlier, old)
+                    old = earlier.old
+                effects[event.key] = Difference(event.key, old, event.kv)
+        return sorted(filter(differs, effects.values()), key=lambda effect: effect.key)
+
+    async def _replay_only(self, revisions: set[int]) -> AsyncIterator[tuple[int, list[Event[bytes]]]]:
+        """Yield each of `revisions` that has events, with these."""
+        if not revisions:
+            return
+        next_revision = min(revisions)
+        last_revision = max(revisions)
+        if next_revision < 2:
+            raise ValueError(f"the first change has revision 2, not {next_revision}")
+        await self._check_available(last_revision)
+        await self._check_available(next_revision - 1)
+        while next_revision <= last_revision:
+            page, next_revision = await self._replay(next_revision, last_revision)
+            for revision, events in groupby(page, lambda event: event.revision):
+                if revision in revisions:
+                    yield revision, list(events)
+
+    def _require_still_has(self, effect: Difference[bytes], found: KeyValue | None) -> None:
+        """Raise `PlanConflict` unless a key was `found` with the value that `effect` gave it."""
+        if differs(Difference(effect.key, effect.new, found)):
+            message = (
+                f"'{to_printable(effect.key)}' has changed again since then, so nothing was undone; "
+                "undo the later change first, or roll back to a revision before both"
+            )
+            raise PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+
+    async def _base_revision(self, unchanged_since: Moment | None) -> int:
+        if unchanged_since is None:
+            return await self._current_revision()
+        return await self.revision_at(unchanged_since)
 
     async def _before_last_change(self, base: int) -> int:
         """Return the newest revision to which a rollback from `base` would write anything, or `base` if none."""
@@ -310,42 +380,21 @@ class History(Generic[V]):
         raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=oldest)
 
     async def _state_at(self, moment: Moment) -> _State:
-        """Find a moment, and raise `Compacted` if none of its values is left, or if one is known to be lost."""
-        state = await self._locate(moment)
-        if state.revision == state.read_revision:
-            return state
-        created_keys = []
-        lost_keys = []
-        has_values = False
-        last_put = 0
-        async for kv in self._scan(state):
-            if kv.mod_revision <= state.revision:
-                has_values = True
-            elif not kv.lease:
-                last_put = max(last_put, kv.mod_revision)
-                if kv.create_revision > state.revision:
-                    created_keys.append(kv.key)
-                else:
-                    lost_keys.append(kv.key)
-        if not has_values:
-            raise _unavailable(_describe(moment), await self._span(), is_future=False, endpoint=self._endpoint)
-        if lost_keys:
-            message = (
-                f"the value of '{to_printable(lost_keys[0])}' at {_describe(moment)} has been compacted; "
-                f"choose revision {last_put} or later, or a single key"
-            )
-            raise Compacted(
-                code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=state.read_revision
-            )
-        if not self._keys.range_end:
-            return state
-        return replace(state, gap=HistoryGap(state.revision, state.read_revision, tuple(created_keys)))
+        """Find a moment, and raise `Compacted` unless the keys of that moment are known exactly."""
+        moment = parse_moment(moment) if isinstance(moment, str) else moment
+        try:
+            revision = await self.revision_at(moment)
+        except Compacted as error:
+            if self._keys.range_end:
+                raise
+            earlier_puts, _ = await self._split_kept_puts(moment, error.compact_revision)
+            if not earlier_puts:
+                raise
+            return _State(moment if isinstance(moment, int) else earlier_puts[0].revision, error.compact_revision)
+        return _State(revision, revision)
 
-    async def _scan(self, state: _State) -> AsyncIterator[KeyValue]:
-        async for kv in self._reader.scan(self._keys, state.read_revision):
-            # A key was certainly absent just before it was created. Any earlier, it may have existed and been deleted.
-            if kv.create_revision != state.revision + 1:
-                yield kv
+    def _scan(self, state: _State) -> AsyncIterator[KeyValue]:
+        return self._reader.scan(self._keys, state.read_revision)
 
     def _compare(self, revision: int, target: _State) -> Pairs:
         return pair_up(self._reader.scan(self._keys, revision), self._scan(target))

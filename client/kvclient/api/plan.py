@@ -5,15 +5,16 @@ etcd's reads and transactions.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection import calls
+from kvclient._connection.clock import monotonic
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import SIZE_MESSAGE_PARTS
+from kvclient.api._guards import PARTS_MAX, Guards, NewKeyGuard, never_run, overwritten_keys
 from kvclient.errors import (
     Code,
     FutureRevision,
@@ -27,18 +28,14 @@ from kvclient.errors import (
 )
 from kvclient.model.keys import KeyRange, prefix_range, single_key, to_printable
 from kvclient.model.results import KeyValue, RangeResult, V
-from kvclient.model.values import Codec, UndecodableValue, decode_kv
+from kvclient.model.values import Codec, decode_entry
 
-__all__ = ["Difference", "HistoryGap", "Plan"]
+__all__ = ["Difference", "Plan"]
 
 T = TypeVar("T")
 
-_ATOMIC_KEYS_MAX: Final = 20_000  # kvstore takes 40,000 comparisons and operations, whatever its flags
 _STEP_KEYS: Final = 4096
 _STEP_BYTES: Final = 1 << 20
-# The list lengths of nested transactions add up toward the server's limit, so three levels of this length fit.
-_FAN_OUT: Final = calls.TXN_OPERATIONS_MAX // 4
-_REVISION_MAX: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,52 +48,39 @@ class Difference(Generic[V]):
 
 
 @dataclass(frozen=True, slots=True)
-class HistoryGap:
-    """What is unknown about a prefix at a compacted revision, which was read from the values that compaction kept.
-
-    Attributes:
-        revision: The revision that was asked for.
-        compact_revision: Keys that were deleted between `revision` and this one have left no trace, and are missing.
-        created_keys: Keys that were created between the two. They may have existed and been deleted before that, so
-            they count as present, with their oldest retained values.
-    """
-
-    revision: int
-    compact_revision: int
-    created_keys: tuple[bytes, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Plan(Generic[V]):
-    """What `rollback` or `put_many` did or would do. A value that the `values` format rejects comes as bytes.
+    """What `rollback` or `put_many` did or would do.
 
     Attributes:
-        base_revision: The revision before the writes. Rolling back to it undoes them.
+        base_revision: The revision before the writes.
         differences: The writes, in key order: `old` is replaced by `new`.
         leased_keys: Keys that differ but are left alone, because they have a lease in either state.
-        revision: The revision of the writes, or of their last step; None if nothing was written.
-        to: For a rollback, the revision whose values are restored.
-        gap: For a rollback of a prefix to a compacted revision, what is unknown about it.
+        revisions: The revision of each transaction that was written. `rollback(changes=revisions)` undoes them.
+        to: For a rollback, the revision whose values are restored; None if it undoes selected `changes`.
     """
 
     base_revision: int
     differences: tuple[Difference[V], ...]
     leased_keys: tuple[bytes, ...]
-    revision: int | None = None
+    revisions: tuple[int, ...] = ()
     to: int | None = None
-    gap: HistoryGap | None = None
+
+    @property
+    def revision(self) -> int | None:
+        """The revision of the writes, or of their last step; None if nothing was written."""
+        return max(self.revisions, default=None)
+
+
+def decode_difference(codec: Codec[V], item: Difference[bytes]) -> Difference[V]:
+    """Decode the old and the new value of a key."""
+    old = None if item.old is None else decode_entry(codec, item.old)
+    new = None if item.new is None else decode_entry(codec, item.new)
+    return Difference(item.key, old, new)
 
 
 def decode_plan(codec: Codec[V], plan: Plan[Any]) -> Plan[V]:
-    """Decode the values in `plan`. A malformed one is no error, because the plan may be what repairs it."""
-
-    def decode(kv: KeyValue | None) -> KeyValue[Any] | None:
-        with suppress(UndecodableValue):
-            return None if kv is None else decode_kv(codec, kv)
-        return kv
-
-    differences = (Difference(item.key, decode(item.old), decode(item.new)) for item in plan.differences)
-    return replace(plan, differences=tuple(differences))
+    """Decode the values in `plan`."""
+    return replace(plan, differences=tuple(decode_difference(codec, item) for item in plan.differences))
 
 
 Pairs: TypeAlias = AsyncIterator[Difference[bytes]]
@@ -199,13 +183,30 @@ class KeyReader:
         return found.count <= count
 
 
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    """A plan, and the parts of the transaction that commits it.
+
+    Attributes:
+        is_blind: Whether the written keys may have any value by then, which the response must therefore tell.
+    """
+
+    plan: Plan
+    writes: Sequence[Difference[bytes]]
+    guards: Guards
+    is_blind: bool = False
+
+
 class Planner:
-    """Plans and commits one change of many keys.
+    """Plans and commits one change of many keys, with the same result as if it ran alone.
+
+    The transaction is guarded by everything that the plan has read. If a guard fails, the planner reads again, and
+    goes on only if the writes are still the same.
 
     Args:
         compare: Pairs the keys at a revision with the wanted ones.
         scope: The range in which a new key would change the plan, or else any one of the keys. It has the namespace.
-        overwrites: Whether to write a key that has changed since it was read, unless it has got a lease.
+        overwrites: Whether to go on even if the writes have changed. Such a plan must have only puts.
     """
 
     def __init__(
@@ -219,126 +220,177 @@ class Planner:
     async def run(self, base_revision: int | None, *, dry_run: bool, atomic: bool) -> Plan:
         """Plan at a revision, by default the current one, and commit. See `Client.rollback`."""
         current = await self._reader.probe(self._scope.key)
-        plan, guards = await self._plan(base_revision or current)
-        if not dry_run and plan.base_revision != current:
-            guards = await self._require_same(plan)
-        if not plan.differences:
-            return plan
+        attempt = await self._plan(base_revision or current)
+        if dry_run:
+            if atomic and attempt.writes:
+                await self._check_size(attempt)
+            return attempt.plan
+        if attempt.plan.base_revision != current:
+            attempt = await self._plan_again(attempt.plan)
         try:
-            if dry_run:
-                await self._check_allowed(plan.differences)
-                return plan
-            revision = await self._commit_atomically(plan, guards)
-            return replace(plan, base_revision=revision - 1, revision=revision)
+            return await self._commit_atomically(attempt)
         except PlanTooLarge:
             if atomic:
                 raise
-        steps = []
-        for step in split_into_steps(plan.differences, lambda item: (item.key, item.new.value if item.new else b"")):
-            steps += await self._split_until_allowed(step)
-        return plan if dry_run else await self._commit_steps(plan, steps)
+        return await self._commit_in_steps(attempt.plan)
 
-    async def _plan(self, revision: int) -> tuple[Plan, list[rpc.Compare]]:
-        """Return the plan at a revision, and comparisons that notice changes of the keys that it does not write."""
+    async def _plan(self, revision: int, *, busy_since: int | None = None) -> _Attempt:
+        """Read the keys at `revision`, and return the writes with their guards.
+
+        With `busy_since`, the attempt is blind. It also writes the keys that others have written after that revision,
+        even if their values are right at the moment, so that a key that keeps changing cannot stop it again.
+        """
+        is_blind = busy_since is not None
         writes = []
         leased_keys = []
-        guards: list[rpc.Compare] = []
-        has_leases = False
+        guards = Guards()
+        new_keys = NewKeyGuard(guards, self._scope, revision) if self._scope.range_end else None
         async for item in self._compare(revision):
-            if is_leased(item):
-                has_leases = True
-                if differs(item):
-                    leased_keys.append(item.key)
-            elif differs(item):
+            if new_keys and item.old:
+                new_keys.add_key(self._reader.namespace + item.key, is_leased=bool(item.old.lease))
+            is_busy = busy_since is not None and _mod_revision(item) > busy_since
+            is_written = (differs(item) or is_busy) and not is_leased(item)
+            self._guard(guards, item, is_blind=is_blind and is_written)
+            if is_written:
                 writes.append(item)
-            elif len(guards) < _STEP_KEYS and not self._overwrites:
-                guards.append(self._guard(item))
-        # Only a comparison of the range notices a new key. It cannot exempt leased keys, which change all the time.
-        key, end = self._scope
-        if end and not has_leases:
-            guards.append(rpc.Compare(key=key, range_end=end, target="MOD", result="LESS", mod_revision=revision + 1))
-        return Plan(revision, tuple(writes), tuple(leased_keys)), guards
+            elif differs(item):
+                leased_keys.append(item.key)
+        if new_keys:
+            new_keys.finish()
+        plan = Plan(revision, tuple(filter(differs, writes)), tuple(leased_keys))
+        return _Attempt(plan, writes, guards, is_blind)
 
-    async def _require_same(self, plan: Plan) -> list[rpc.Compare]:
-        """Plan again and return the new guards, or raise `PlanConflict` if the writes would be different now."""
-        fresh, guards = await self._plan(await self._reader.probe(self._scope.key))
-        if changed := set(plan.differences) ^ set(fresh.differences):
+    def _guard(self, guards: Guards, item: Difference[bytes], *, is_blind: bool = False) -> None:
+        """Add the condition under which the plan's decision about one key stays right."""
+        key = self._reader.namespace + item.key
+        if item.new and item.new.lease:
+            return  # the key is left alone, whatever happens to it
+        if is_blind:
+            guards.require_no_lease(key)
+        elif not is_leased(item):
+            guards.require_revision(key, _mod_revision(item))
+        elif item.new or not self._scope.range_end:  # otherwise it may expire, and `NewKeyGuard` covers it
+            guards.require_lease(key)
+
+    async def _plan_again(self, plan: Plan) -> _Attempt:
+        """Plan at the current revision. Unless it overwrites, raise `PlanConflict` if the writes differ from `plan`."""
+        current = await self._reader.probe(self._scope.key)
+        if self._overwrites:
+            return await self._plan(current, busy_since=plan.base_revision)
+        attempt = await self._plan(current)
+        if changed := set(plan.differences) ^ set(attempt.plan.differences):
             raise self._conflict(plan, f"'{to_printable(min(item.key for item in changed))}'")
-        return guards
+        return attempt
 
-    async def _commit_atomically(self, plan: Plan, guards: list[rpc.Compare]) -> int:
-        if guards:
-            with suppress(PlanTooLarge):
-                if revision := await self._send(plan.differences, guards):
-                    return revision
-            # The guards may have been too expensive, or have noticed only a new leased key. Then a read takes their
-            # place. A write that slips in after it is to another key, so it is not lost.
-            await self._require_same(plan)
-        if revision := await self._send(plan.differences):
-            return revision
-        raise self._conflict(plan, "a key")
+    async def _commit_atomically(self, attempt: _Attempt) -> Plan:
+        first_plan = attempt.plan
+        deadline = monotonic() + self._reader.timeout_s
+        while attempt.plan.differences:
+            response = await self._send(attempt, self._build_txn(attempt))
+            if response is not None:
+                return self._outcome(attempt, response)
+            if monotonic() > deadline:
+                raise self._conflict(first_plan, "a key")
+            attempt = await self._plan_again(first_plan)
+        return attempt.plan
 
-    async def _commit_steps(self, plan: Plan, steps: list[Sequence[Difference[bytes]]]) -> Plan:
+    def _outcome(self, attempt: _Attempt, response: rpc.TxnResponse) -> Plan:
+        revision = response.header.revision
+        plan = replace(attempt.plan, base_revision=revision - 1, revisions=(revision,))
+        if not attempt.is_blind:
+            return plan
+        olds = (calls.strip_namespace(kv, self._reader.namespace) for kv in overwritten_keys(response))
+        old_by_key = {kv.key: kv for kv in olds}
+        writes = (replace(item, old=old_by_key.get(item.key)) for item in attempt.writes)
+        return replace(plan, differences=tuple(filter(differs, writes)))
+
+    async def _commit_in_steps(self, plan: Plan) -> Plan:
+        steps = []
+        for writes in split_into_steps(plan.differences, lambda item: (item.key, item.new.value if item.new else b"")):
+            steps += await self._split_until_allowed(plan, writes)
         written = 0
-        revision = None
+        revisions: list[int] = []
         for step in steps:
             try:
-                if not (revision := await self._send(step)):
-                    raise self._conflict(plan, "a key")
+                revisions.append(await self._commit_step(plan, step))
             except KvError as error:
                 if not written:
                     raise
                 cause = "a key changed meanwhile" if isinstance(error, PlanConflict) else error.message
                 message = (
-                    f"stopped after writing at least {written} of {len(plan.differences)} keys: {cause}; "
-                    f"to undo that, roll back to revision {plan.base_revision}"
+                    f"stopped after writing at least {written} of {len(plan.differences)} keys "
+                    f"since revision {plan.base_revision}: {cause}"
                 )
-                raise PartlyApplied(code=error.code, message=message, endpoint=error.endpoint) from error
+                raise PartlyApplied(
+                    code=error.code, message=message, endpoint=error.endpoint, revisions=tuple(revisions)
+                ) from error
             written += len(step)
-        return replace(plan, revision=revision)
+        return replace(plan, revisions=tuple(revisions))
 
-    async def _split_until_allowed(self, step: Sequence[Difference[bytes]]) -> list[Sequence[Difference[bytes]]]:
+    async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> int:
+        step = self._step(plan, writes)
+        response = await self._send(step, self._build_txn(step))
+        if response is None:
+            raise self._conflict(plan, "a key")
+        return response.header.revision
+
+    def _step(self, plan: Plan, writes: list[Difference[bytes]]) -> _Attempt:
+        """Return an attempt that makes some of the writes of `plan`, and guards only their keys."""
+        guards = Guards()
+        for item in writes:
+            self._guard(guards, item, is_blind=self._overwrites)
+        return _Attempt(plan, writes, guards)
+
+    async def _split_until_allowed(self, plan: Plan, writes: list[Difference[bytes]]) -> list[list[Difference[bytes]]]:
         """Halve a step until the server accepts its parts, so that a refusal comes before the first write."""
+        step = self._step(plan, writes)
+        request = self._build_txn(step)
+        never_run(request, self._scope.key)
         try:
-            await self._check_allowed(step)
+            await self._send(step, request)
         except PlanTooLarge:
-            if len(step) == 1:
+            if len(writes) == 1:
                 raise
-            middle = len(step) // 2
-            return await self._split_until_allowed(step[:middle]) + await self._split_until_allowed(step[middle:])
-        return [step]
+            middle = len(writes) // 2
+            first_steps = await self._split_until_allowed(plan, writes[:middle])
+            return first_steps + await self._split_until_allowed(plan, writes[middle:])
+        return [writes]
 
-    async def _check_allowed(self, writes: Sequence[Difference[bytes]]) -> None:
-        """Let the server check the size and the permissions, under a condition that is never true."""
-        await self._send(writes, [rpc.Compare(key=self._scope.key, target="MOD", result="LESS", mod_revision=0)])
+    async def _check_size(self, attempt: _Attempt) -> None:
+        """Raise `PlanTooLarge` if the server refuses a read-only transaction of the same shape and size."""
+        size_bytes = self._build_txn(attempt).ByteSize()
+        keys = (self._reader.namespace + item.key for item in attempt.writes)
+        request = attempt.guards.build_txn([rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in keys])
+        never_run(request, self._scope.key)
+        padding = bytes(max(0, size_bytes - request.ByteSize()))
+        request.compare.add(key=self._scope.key, target="VALUE", value=padding)
+        await self._send(attempt, request, is_read=True)
 
-    async def _send(self, writes: Sequence[Difference[bytes]], guards: Sequence[rpc.Compare] = ()) -> int | None:
-        """Write in one transaction and return its revision, or None if a written key or a guard has changed."""
-        if len(writes) > _ATOMIC_KEYS_MAX:  # building the request would take kilobytes of memory for each key
-            raise self._too_large(writes, f"more than {_ATOMIC_KEYS_MAX} keys")
-        request = _nested_txn([*map(self._guard, writes), *guards], [*map(self._operation, writes)])
-        call: calls.Call[int]
-        call = calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, lambda txn: txn.header.revision, is_read=False)
+    def _build_txn(self, attempt: _Attempt) -> rpc.TxnRequest:
+        if attempt.guards.count + len(attempt.writes) > PARTS_MAX:  # building it would take kilobytes for each key
+            raise self._too_large(attempt, f"more than {PARTS_MAX} writes and comparisons")
+        return attempt.guards.build_txn([self._operation(item, prev_kv=attempt.is_blind) for item in attempt.writes])
+
+    def _operation(self, item: Difference[bytes], *, prev_kv: bool) -> rpc.RequestOp:
+        key = self._reader.namespace + item.key
+        if item.new is None:
+            return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
+        return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=item.new.value, prev_kv=prev_kv))
+
+    async def _send(
+        self, attempt: _Attempt, request: rpc.TxnRequest, *, is_read: bool = False
+    ) -> rpc.TxnResponse | None:
+        """Send a transaction of `attempt`, and return the response, or None if a guard has failed."""
+        call: calls.Call[rpc.TxnResponse]
+        call = calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, lambda response: response, is_read=is_read)
         try:
             return await self._reader.connections.run(call, self._reader.timeout_s)
-        except FutureRevision:  # see `_nested_txn`
+        except FutureRevision:  # see `Guards.build_txn`
             return None
         except RequestRejected as error:
             if not _is_about_size(error):
                 raise
-            raise self._too_large(writes, f"{request.ByteSize()} bytes; {error.message}") from None
-
-    def _guard(self, item: Difference[bytes]) -> rpc.Compare:
-        key = self._reader.namespace + item.key
-        if self._overwrites:
-            return rpc.Compare(key=key, target="LEASE", result="EQUAL", lease=0)
-        return rpc.Compare(key=key, target="MOD", result="EQUAL", mod_revision=item.old.mod_revision if item.old else 0)
-
-    def _operation(self, item: Difference[bytes]) -> rpc.RequestOp:
-        key = self._reader.namespace + item.key
-        if item.new is None:
-            return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
-        return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=item.new.value))
+            raise self._too_large(attempt, f"{request.ByteSize()} bytes; {error.message}") from None
 
     def _conflict(self, plan: Plan, what: str) -> PlanConflict:
         message = (
@@ -347,13 +399,14 @@ class Planner:
         )
         return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
 
-    def _too_large(self, writes: Sequence[Difference[bytes]], reason: str) -> PlanTooLarge:
-        if len(writes) == 1:
-            what = f"'{to_printable(writes[0].key)}'"
+    def _too_large(self, attempt: _Attempt, reason: str) -> PlanTooLarge:
+        writes = attempt.writes
+        what = f"'{to_printable(writes[0].key)}'" if len(writes) == 1 else f"{len(writes)} keys"
+        if attempt.guards.count == 1:
             remedy = "raise the servers' --max-request-bytes"
         else:
-            what = f"{len(writes)} keys"
-            remedy = "allow several with --in-steps, or in Python with atomic=False"
+            what += f", with {attempt.guards.count} checks for concurrent changes,"
+            remedy = "allow several, which check only the keys they write, with --in-steps or in Python atomic=False"
         message = f"the change of {what} does not fit in one transaction ({reason}); {remedy}"
         return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._endpoint)
 
@@ -392,25 +445,8 @@ async def put_many(
     return await planner.run(unchanged_since, dry_run=dry_run, atomic=atomic)
 
 
-def _nested_txn(compares: list[rpc.Compare], operations: list[rpc.RequestOp]) -> rpc.TxnRequest:
-    """Build a transaction that runs all `operations` if all `compares` hold, and otherwise fails as `FutureRevision`.
-
-    A flat transaction holds only 128 of each, so they are spread over the leaves of a tree. A failed comparison would
-    skip only its own leaf. Each leaf therefore reads a future revision in that case: kvstore and etcd choose and
-    validate all branches before they write anything, so this read rejects the whole request.
-    """
-    assert len(compares) >= len(operations)
-    nodes = []
-    for start in range(0, len(compares), _FAN_OUT):
-        end = start + _FAN_OUT
-        abort = rpc.RequestOp(request_range=rpc.RangeRequest(key=compares[start].key, revision=_REVISION_MAX))
-        nodes.append(rpc.TxnRequest(compare=compares[start:end], success=operations[start:end], failure=[abort]))
-    # Even a single leaf is nested, because etcd's other members skip the reads of the outermost transaction.
-    while True:
-        children = [rpc.RequestOp(request_txn=node) for node in nodes]
-        nodes = [rpc.TxnRequest(success=children[start : start + _FAN_OUT]) for start in range(0, len(nodes), _FAN_OUT)]
-        if len(nodes) == 1:
-            return nodes[0]
+def _mod_revision(item: Difference[bytes]) -> int:
+    return item.old.mod_revision if item.old else 0
 
 
 def _is_about_size(error: RequestRejected) -> bool:

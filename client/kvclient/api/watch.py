@@ -428,7 +428,6 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             ClusterChanged: If the cluster was restored from a backup or replaced.
             PermissionDenied: If the user may not, or may no longer, read the keys.
             ClientClosed: If the client was closed.
-            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
         """
         self._connections.check_loop()
         if self._is_start_overdue and self._task is None and not self._is_closed:

@@ -68,7 +68,6 @@ class Watch(BlockingIterator[Event[V]]):
             ClusterChanged: If the cluster was restored from a backup or replaced.
             PermissionDenied: If the user may not, or may no longer, read the keys.
             ClientClosed: If the client was closed.
-            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
         """
         return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
 

@@ -440,7 +440,7 @@ class Client(Blocking[AsyncClient[V]]):
         """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
 
         The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
-        write is overwritten, as by `put`.
+        write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
 
         Args:
             prune: A prefix of all the keys. The other keys under it are deleted, unless they have a lease.
@@ -602,6 +602,7 @@ class Client(Blocking[AsyncClient[V]]):
         to: Moment | None = None,
         *,
         prefix: bool = False,
+        changes: Iterable[int] | None = None,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
         atomic: bool = True,
@@ -609,13 +610,14 @@ class Client(Blocking[AsyncClient[V]]):
     ) -> Plan[V]:
         """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
-        The rollback is a new write, so watchers see it and it can be rolled back too. A value that `history` lists
-        can be restored even if its revision has been compacted; for a prefix, see `Plan.gap`.
+        The rollback is a new write, so watchers see it and it can be rolled back too. If the moment has been compacted,
+        a prefix is refused, and a single key is restored only if compaction kept its value of that moment.
 
         Args:
             to: The moment whose values to restore; by default, the one before the last change of a key without a lease.
             prefix: Include all keys that start with `key`.
-            dry_run: Write nothing, but let the server check the size and the permissions.
+            changes: Instead of `to`, the revisions to undo, such as `Plan.revisions`. All other changes stay.
+            dry_run: Only read, which needs no permission to write.
             unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
             atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
                 are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one.
@@ -624,8 +626,8 @@ class Client(Blocking[AsyncClient[V]]):
         Raises:
             OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
                 the cluster's first write; to delete the keys, pass revision 1.
-            PlanConflict: If the keys changed after `unchanged_since`, or during the call.
-            PlanTooLarge: If the writes do not fit in one transaction.
+            PlanConflict: If the keys changed after `unchanged_since` or `changes`, or during the call.
+            PlanTooLarge: If the writes, and a comparison for each key that stays, do not fit in one transaction.
             UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
         """
         return run_inline(
@@ -634,6 +636,7 @@ class Client(Blocking[AsyncClient[V]]):
                 key,
                 to,
                 prefix=prefix,
+                changes=changes,
                 dry_run=dry_run,
                 unchanged_since=unchanged_since,
                 atomic=atomic,

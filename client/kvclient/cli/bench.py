@@ -221,7 +221,7 @@ def bench(
     else:
         _print(report)
     if report.errors:
-        fail(ExitCode.FAILED, f"errors: {_format_errors(report)}; last error: {report.last_error}")
+        fail(ExitCode.UNKNOWN_OUTCOME, f"errors: {_format_errors(report)}; last error: {report.last_error}")
 
 
 async def _run(workload: Workload, report: Report) -> None:

@@ -14,7 +14,7 @@ from kvclient._connection.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvclient._connection.retry import validate_timeout
 from kvclient.api.history import Moment
 from kvclient.blocking.api import Watch
-from kvclient.cli import denials, render
+from kvclient.cli import denials, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -36,6 +36,7 @@ from kvclient.cli.common import (
     preview,
     print_error,
     revision_option,
+    to_folder,
     until_interrupted,
 )
 from kvclient.cli.credentials import CredentialOptions, credential_options
@@ -244,6 +245,9 @@ def _prefix_hint(key: bytes) -> str:
 def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) -> None:
     """Delete KEY and print the number of deleted keys.
 
+    As in etcd, --prefix app also covers app2/. Since rollback takes app for the folder app/, the command that undoes
+    such a delete is printed on standard error.
+
     \b
     Examples:
       kv-client del greeting
@@ -254,6 +258,9 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
         check_prefix(key, allows_all=allows_all)
     result = settings.connect().delete(key, prefix=prefix)
     render.print_delete(result, settings.output)
+    if result.deleted and prefix and to_folder(key) != key:  # rollback would take the same spelling for a folder
+        command = undo.undo_command(settings, key, [result.revision], prefix=True)
+        print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")
     if not result.deleted and not prefix and (hint := _prefix_hint(key)):
         print_error(f"key not found: {preview(key)}{hint}")
 

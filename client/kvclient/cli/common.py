@@ -2,16 +2,18 @@
 
 import enum
 import os
+import shlex
 import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TextIO
 
 import click
 
+from kvclient._connection.endpoints import parse_endpoints, split_urls, url_scheme
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, diagnosis
@@ -35,6 +37,11 @@ INT64_MAX = 2**63 - 1
 OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
+
+# By the last word of their names, so "list" stands for `user list`, `lease list` and so on.
+_READING_COMMANDS: Final = frozenset(
+    {"get", "ls", "list", "watch", "export", "history", "diff", "status", "timetolive", "usage", "hashkv", "callers"}
+)
 
 
 class ExitCode(enum.IntEnum):
@@ -72,12 +79,20 @@ class Settings:
         denials.note_command()
         return click.get_current_context().with_resource(client)
 
+    def connection_options(self) -> str:
+        """Return the options, quoted for a shell, that reach this cluster as this user. They include no password.
+
+        Those from the environment and the default are included too, because another shell may have other variables.
+        """
+        urls = [parse_endpoints(url)[0] if url_scheme(url) == "unix" else url for url in split_urls(self.endpoints)]
+        return shlex.join(["--endpoints", ",".join(urls), *self.credentials.public_arguments()])
+
     def explain(self, error: KvError) -> str:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
         if isinstance(error, PermissionDenied):
             return f"{error}; {denials.describe(self.credentials)}"
         if isinstance(error, Compacted):
-            return f"{error}; `kv-client history KEY` lists the values that are left"
+            return f"{error}; `kv-client history KEY {self.connection_options()}` lists the values that are left"
         # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
         if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
@@ -149,8 +164,19 @@ class ErrorHandlingGroup(SectionedGroup):
         except BrokenPipeError:
             exit_after_broken_pipe()
         except OSError as error:  # commands handle input errors themselves, so this is an output error
-            _silence_stdout()
-            fail(ExitCode.FAILED, f"cannot write to standard output: {error.strerror}")
+            _silence(sys.stdout)
+            text = f"cannot write to standard output: {error.strerror}"
+            if _may_have_written():
+                fail(ExitCode.UNKNOWN_OUTCOME, f"{text}; the change may have been applied, so check before you retry")
+            fail(ExitCode.FAILED, text)
+
+
+def _may_have_written() -> bool:
+    """Return whether the running command has connected, and is not known to only read."""
+    command = denials.connected_command()
+    if command is None or command.params.get("dry_run"):
+        return False
+    return command.command.name not in _READING_COMMANDS
 
 
 def _advise_on_option(error: click.NoSuchOption) -> str:
@@ -160,8 +186,11 @@ def _advise_on_option(error: click.NoSuchOption) -> str:
 
 
 def print_error(text: str) -> None:
-    """Print `text` as a single line on stderr."""
-    click.echo(f"kv-client: {' '.join(line.strip() for line in text.splitlines())}", err=True)
+    """Print `text` as a single line on stderr. A failure to do so is ignored, so that the exit code stays true."""
+    try:
+        click.echo(f"kv-client: {' '.join(line.strip() for line in text.splitlines())}", err=True)
+    except OSError:
+        _silence(sys.stderr)
 
 
 def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:
@@ -213,14 +242,14 @@ def exit_by_signal(interrupt: KeyboardInterrupt) -> NoReturn:
 
 def exit_after_broken_pipe() -> NoReturn:
     """Exit silently, as a program that SIGPIPE has ended."""
-    _silence_stdout()
+    _silence(sys.stdout)
     sys.exit(ExitCode.BROKEN_PIPE)
 
 
-def _silence_stdout() -> None:
-    """Redirect stdout to /dev/null so that flushing it at exit does not fail again."""
+def _silence(stream: TextIO) -> None:
+    """Redirect a stream to /dev/null so that flushing it at exit does not fail again."""
     devnull = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(devnull, sys.stdout.fileno())
+    os.dup2(devnull, stream.fileno())
     os.close(devnull)
 
 
@@ -252,7 +281,13 @@ def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
 
 
 def to_folder(prefix: bytes) -> bytes:
-    """Add "/" to a prefix that ends with a letter or digit, so that `app` does not cover `app2/`."""
+    """Return the prefix of the keys in a folder.
+
+    A name that ends with a letter or digit gets a "/", so that `app` does not cover `app2/`. A final "*" prevents that,
+    and is dropped: `app*` selects what `del --prefix app` deletes.
+    """
+    if prefix.endswith(b"*"):
+        return prefix[:-1]
     return prefix + b"/" if os.fsdecode(prefix)[-1:].isalnum() else prefix
 
 

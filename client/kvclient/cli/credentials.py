@@ -52,6 +52,15 @@ class CredentialOptions:
         except ValueError as error:
             raise click.UsageError(str(error)) from None
 
+    def public_arguments(self) -> list[str]:
+        """Return these options as arguments that work in any directory, without the password."""
+        arguments = ["--user", self.user.partition(":")[0]] if self.user else []
+        files = {"--cacert": self.cacert, "--cert": self.cert, "--key": self.key, "--password-file": self.password_file}
+        for flag, path in files.items():
+            if path and os.path.isfile(path):  # a pipe cannot be read again
+                arguments += [flag, os.path.abspath(path)]
+        return arguments
+
     @functools.cached_property
     def _user_and_password(self) -> tuple[str, str]:
         name, colon, password = (self.user or "").partition(":")

@@ -19,6 +19,11 @@ def note_command() -> None:
     ctx.meta[_COMMAND] = ctx
 
 
+def connected_command() -> click.Context | None:
+    """Return the context of the command that `note_command` has seen, if any."""
+    return click.get_current_context().meta.get(_COMMAND)
+
+
 def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
     """Remember the keys of a request, each with whether it is a prefix, if the command's arguments do not show them."""
     click.get_current_context().meta[_KEYS] = list(dict.fromkeys(keys))
@@ -26,8 +31,7 @@ def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
 
 def describe(credentials: CredentialOptions) -> str:
     """Name the user, the command and its keys, and say where to look up the permissions."""
-    current = click.get_current_context()
-    ctx = current.meta.get(_COMMAND, current)
+    ctx = connected_command() or click.get_current_context()
     keys = ctx.meta.get(_KEYS) or _keys_in_arguments(ctx)
     names = [f"the {'prefix' if prefix else 'key'} '{to_printable(key)}'" for key, prefix in keys[:_NAMED_KEYS_MAX]]
     more = f" and {len(keys) - len(names)} more" if len(keys) > len(names) else ""

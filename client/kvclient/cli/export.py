@@ -7,9 +7,8 @@ import tempfile
 import threading
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import takewhile
 from pathlib import Path
 from typing import IO, Final
 
@@ -18,7 +17,7 @@ import click
 from kvclient.api.history import Moment
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
-from kvclient.cli import denials, formats, plans, render
+from kvclient.cli import denials, formats, plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -32,7 +31,7 @@ from kvclient.cli.common import (
     to_folder,
 )
 from kvclient.cli.processes import interrupt_on_termination
-from kvclient.errors import KvError
+from kvclient.errors import KvError, PartlyApplied
 
 _SPOOL_MEMORY_BYTES: Final = 16 << 20
 
@@ -69,8 +68,7 @@ def export(settings: Settings, prefix: bytes, file: str, *, file_format: str | N
     file_format = file_format or formats.format_of(file)
     if file_format not in formats.WRITABLE:
         raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
-    if file_format != "jsonl":
-        prefix = to_folder(prefix)
+    prefix = to_folder(prefix)
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
         interrupt_on_termination() if can_handle_signals else nullcontext(),  # to remove an unfinished file
@@ -170,7 +168,7 @@ def import_(
     if prune and prefix is None:
         raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
     if prefix is not None:
-        check_prefix(prefix, allows_all=allows_all)
+        check_prefix(to_folder(prefix), allows_all=allows_all)
     folder = to_folder(prefix or b"")
     name = "standard input" if file == "-" else file
     values: dict[bytes, bytes] = {}
@@ -217,10 +215,12 @@ def _import_at_once(
     plan = put(dry_run=True)
     deleted = sum(item.new is None for item in plan.differences)
     question = f"Import, and delete {plans.count_keys(deleted)}?" if deleted and not yes else None
-    plan = plans.show_and_commit(plan, put, question=question, dry_run=dry_run, output=settings.output)
-    tally = _Tally(folder or None)
+    folder = folder or undo.common_folder([item.key for item in plan.differences])
+    with undo.reporting_partial_change(settings, folder, prefix=True):
+        plan = plans.show_and_commit(plan, put, question=question, dry_run=dry_run, output=settings.output)
+    tally = _Tally(folder)
     tally.add(plan)
-    tally.report(settings.output, in_steps=in_steps)
+    tally.report(settings)
 
 
 def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool) -> None:
@@ -235,6 +235,7 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
         try:
             for step in split_into_steps(formats.parse_lines(source, b""), lambda pair: pair):
                 denials.note_keys((key, False) for key, _ in step)
+                tally.cover([key for key, _ in step])
                 plan = client.put_many(dict(step), dry_run=dry_run, atomic=False)
                 if settings.output == "json":
                     render.print_json(plans.plan_json(plan))
@@ -244,11 +245,13 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
                 left_out.add(*plan.leased_keys)
                 progress.advance(task, len(step))
         except (KvError, formats.FormatError) as error:  # the file may have changed since its check
-            if not tally.revision:
+            if isinstance(error, PartlyApplied):
+                tally.revisions += error.revisions
+            if not tally.revisions:
                 raise
             text = f"{error}; stopped after changing at least {plans.count_keys(tally.count)}, so import again"
-            fail(ExitCode.UNKNOWN_OUTCOME, f"{text}, or to undo: {tally.undo_command(in_steps=True)}")
-    tally.report(settings.output, in_steps=tally.revision > tally.base_revision + 1)
+            fail(ExitCode.UNKNOWN_OUTCOME, f"{text}, or to undo: {tally.undo_command(settings)}")
+    tally.report(settings)
 
 
 @dataclass(slots=True)
@@ -257,32 +260,25 @@ class _Tally:
 
     folder: bytes | None = None  # holds all changed keys
     count: int = 0
-    base_revision: int = 0
-    revision: int = 0
+    revisions: list[int] = field(default_factory=list)
+
+    def cover(self, keys: list[bytes]) -> None:
+        """Widen the folder so that it holds `keys`."""
+        self.folder = undo.common_folder(keys if self.folder is None else [self.folder, *keys])
 
     def add(self, plan: Plan) -> None:
         self.count += len(plan.differences)
-        if plan.revision is None:
-            return
-        self.base_revision = self.base_revision or plan.base_revision
-        self.revision = plan.revision
-        first, last = plan.differences[0].key, plan.differences[-1].key
-        columns = zip(first, last, first if self.folder is None else self.folder, strict=False)
-        shared = bytes(column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns))
-        if shared != self.folder:
-            self.folder = shared[: shared.rfind(b"/") + 1] or shared
+        self.revisions += plan.revisions
 
-    def undo_command(self, *, in_steps: bool) -> str:
-        return plans.undo_command(self.folder or b"", self.base_revision, prefix=True, in_steps=in_steps)
+    def undo_command(self, settings: Settings) -> str:
+        return undo.undo_command(settings, self.folder or b"", self.revisions, prefix=True)
 
-    def report(self, output: str | None, *, in_steps: bool) -> None:
-        if output == "json":
+    def report(self, settings: Settings) -> None:
+        if settings.output == "json":
             return
-        if self.revision:
-            when = f"{'in' if self.revision == self.base_revision + 1 else 'by'} revision {self.revision}"
-            click.echo(
-                f"changed {plans.count_keys(self.count)} {when}; to undo: {self.undo_command(in_steps=in_steps)}"
-            )
+        if self.revisions:
+            when = f"{'in' if len(self.revisions) == 1 else 'by'} revision {self.revisions[-1]}"
+            click.echo(f"changed {plans.count_keys(self.count)} {when}; to undo: {self.undo_command(settings)}")
         elif not self.count:
             click.echo("nothing to change")
 

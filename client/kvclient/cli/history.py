@@ -1,15 +1,16 @@
 """The `kv-client` commands that look back and undo: history, diff and rollback."""
 
 from functools import partial
+from typing import Final
 
 import click
 
 from kvclient.api.history import Moment, format_time, parse_moment
-from kvclient.cli import plans, render
+from kvclient.cli import plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
-    PREFIX_OPTION,
+    INT64_MAX,
     ExitCode,
     Settings,
     check_key,
@@ -17,14 +18,29 @@ from kvclient.cli.common import (
     fail,
     preview,
     print_error,
+    to_folder,
 )
 from kvclient.errors import Compacted
 from kvclient.model.keys import to_printable
 
+_FOLDER_OPTION: Final = click.option(
+    "--prefix", is_flag=True, help="Treat KEY as a folder: app means app/, and 'app*' all keys that begin with app."
+)
+
+
+def _select(key: bytes, *, prefix: bool) -> bytes:
+    """Return the key or prefix that KEY means, which is the same as for import and export."""
+    check_key(key, prefix=prefix)
+    return to_folder(key) if prefix else key
+
+
+def _parse_revisions(text: str) -> list[int]:
+    return [click.IntRange(2, INT64_MAX)(part) for part in text.split(",")]  # revision 1 is the empty store
+
 
 @click.command()
 @click.argument("key", type=BYTES)
-@PREFIX_OPTION
+@_FOLDER_OPTION
 @click.option("--since", type=parse_moment, metavar="MOMENT", help="Show only the changes after this moment.")
 @click.pass_obj
 def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | None) -> None:
@@ -40,7 +56,7 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
       kv-client history app/limit
       kv-client -o table history --prefix app/ --since 2h
     """
-    check_key(key, prefix=prefix)
+    key = _select(key, prefix=prefix)
     client = settings.connect()
     if since is not None:
         try:
@@ -69,7 +85,7 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
 
 @click.command()
 @click.argument("key", type=BYTES)
-@PREFIX_OPTION
+@_FOLDER_OPTION
 @click.option("--since", type=parse_moment, required=True, metavar="MOMENT", help="The old moment.")
 @click.option("--until", type=parse_moment, metavar="MOMENT", help="The new moment; by default the latest.")
 @click.pass_obj
@@ -86,7 +102,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
       kv-client diff app/limit --since 15m
       kv-client -o json diff --prefix app/ --since 17 --until 20
     """
-    check_key(key, prefix=prefix)
+    key = _select(key, prefix=prefix)
     client = settings.connect()
     try:
         result = client.diff(key, since, until, prefix=prefix)
@@ -99,13 +115,15 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
         render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:
         plans.print_differences(result)
-    plans.warn_of_gap(result.gap)
 
 
 @click.command()
 @click.argument("key", type=BYTES)
-@PREFIX_OPTION
+@_FOLDER_OPTION
 @click.option("--to", type=parse_moment, metavar="MOMENT", help="The moment whose values to restore.")
+@click.option(
+    "--change", "changes", type=_parse_revisions, metavar="REVISION,...", help="Undo only what these revisions wrote."
+)
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
 @plans.IN_STEPS_OPTION
@@ -117,6 +135,7 @@ def rollback(
     *,
     prefix: bool,
     to: Moment | None,
+    changes: list[int] | None,
     yes: bool,
     dry_run: bool,
     in_steps: bool,
@@ -127,6 +146,9 @@ def rollback(
     Shows the changes and asks, then writes them in one transaction. Keys with a TTL or a lease are left alone, and
     their changes do not count as the last. A rollback does count, so a second one without --to undoes the first.
 
+    --to undoes every change after a moment. --change undoes only those that it names, and is refused if one of their
+    keys has another value by now.
+
     Exits with 1 if you decline, with 3 if the keys changed meanwhile or the transaction would be too large, and with 4
     if only some steps were written.
 
@@ -136,19 +158,25 @@ def rollback(
     Examples:
       kv-client rollback --prefix app/
       kv-client rollback app/limit --to 15m
+      kv-client rollback --prefix app/ --change 18
       kv-client -o json rollback --prefix app/ --to 17 --dry-run
     """
-    check_key(key, prefix=prefix)
+    key = _select(key, prefix=prefix)
     check_prefix(key, allows_all=allows_all)
-    roll_back = partial(settings.connect().rollback, key, prefix=prefix, atomic=not in_steps)
+    if to is not None and changes:
+        raise click.UsageError("--to and --change are mutually exclusive")
+    roll_back = partial(settings.connect().rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
     plan = roll_back(to, dry_run=True)
-    question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))} to revision {plan.to}?"
+    target = f" to revision {plan.to}" if plan.to else ""
+    question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))}{target}?"
     commit = partial(roll_back, plan.to)
-    plan = plans.show_and_commit(plan, commit, question=question, dry_run=dry_run, output=settings.output)
+    with undo.reporting_partial_change(settings, key, prefix=prefix):
+        plan = plans.show_and_commit(plan, commit, question=question, dry_run=dry_run, output=settings.output)
     if settings.output == "json":
         return
-    if plan.revision is not None:
-        undo = plans.undo_command(key, plan.base_revision, prefix=prefix, in_steps=in_steps)
-        click.echo(f"rolled back in revision {plan.revision}; to undo: {undo}")
+    if plan.revisions:
+        command = undo.undo_command(settings, key, plan.revisions, prefix=prefix)
+        click.echo(f"rolled back in revision {plan.revision}; to undo: {command}")
     elif not plan.differences:
-        click.echo("nothing to roll back" + ("" if prefix else "; for all keys that start with KEY, add --prefix"))
+        detail = f" under '{preview(key)}'" if prefix else "; for the keys of a folder, add --prefix"
+        click.echo(f"nothing to roll back{detail}")

@@ -39,7 +39,7 @@ def list_members(settings: Settings) -> None:
       kv-client member list
       kv-client -o json member list
     """
-    render.print_members(settings.connect().members(serializable=True), settings.output)
+    render.print_members(settings.connect().members(serializable=True), settings.output, settings.connection_options())
 
 
 @member.command()

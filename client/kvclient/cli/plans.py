@@ -1,14 +1,13 @@
-"""How `kv-client import` and `rollback` change many keys: show the plan, ask, commit it, and say how to undo it."""
+"""How `kv-client import` and `rollback` change many keys: show the plan, ask, and commit it."""
 
 import difflib
-import shlex
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Self
 
 import click
 
-from kvclient.api.plan import Difference, HistoryGap, Plan
+from kvclient.api.plan import Difference, Plan
 from kvclient.cli import render
 from kvclient.cli.common import ExitCode, fail, preview, print_error
 from kvclient.model.keys import to_printable
@@ -20,7 +19,7 @@ _NAMED_KEYS_MAX: Final = 10
 
 YES_OPTION: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 DRY_RUN_OPTION: Final = click.option(
-    "--dry-run", is_flag=True, help="Show the changes and check that they are allowed, but write nothing."
+    "--dry-run", is_flag=True, help="Only show the changes. Needs no permission to write."
 )
 IN_STEPS_OPTION: Final = click.option(
     "--in-steps", is_flag=True, help="If the changes do not fit in one transaction, write them in several."
@@ -57,7 +56,6 @@ def show_and_commit(
         click.echo(_summarize(plan))
     with TemporaryKeys() as left_out:
         left_out.add(*plan.leased_keys)
-    warn_of_gap(plan.gap)
     if plan.differences and not dry_run:
         if question and output == "json":
             raise click.UsageError("with JSON output, pass --yes or --dry-run")
@@ -69,36 +67,9 @@ def show_and_commit(
     return plan
 
 
-def undo_command(key: bytes, revision: int, *, prefix: bool, in_steps: bool) -> str:
-    """Return the shell command that restores a key or prefix to `revision`."""
-    options = ["--to", str(revision)]
-    if not key:
-        options.append("--all")
-    if in_steps:
-        options.append("--in-steps")
-    text = to_printable(key)
-    word = shlex.quote(text) if text.encode() == key else "$'" + "".join(f"\\x{byte:02x}" for byte in key) + "'"
-    arguments = [*options, "--", word] if key.startswith(b"-") else [word, *options]
-    return " ".join(["kv-client rollback --prefix" if prefix else "kv-client rollback", *arguments])
-
-
 def count_keys(count: int) -> str:
     """Return a phrase such as "1 key" or "2 keys"."""
     return "1 key" if count == 1 else f"{count} keys"
-
-
-def warn_of_gap(gap: HistoryGap | None) -> None:
-    """Say on stderr what is unknown about a compacted revision."""
-    if gap is None:
-        return
-    text = (
-        f"warning: revision {gap.revision} is read from what compaction kept, "
-        f"so it lacks any key that was deleted by revision {gap.compact_revision}"
-    )
-    if gap.created_keys:
-        names = _name_keys(gap.created_keys[:_NAMED_KEYS_MAX], len(gap.created_keys))
-        text += f", and includes those created by then, which may have existed before: {names}"
-    print_error(text)
 
 
 def plan_json(plan: Plan) -> dict[str, Any]:
@@ -107,6 +78,7 @@ def plan_json(plan: Plan) -> dict[str, Any]:
         "to": plan.to,
         "base_revision": plan.base_revision,
         "revision": plan.revision,
+        "revisions": plan.revisions,
         "differences": differences_json(plan.differences),
         **render.text_list_fields("leased_keys", plan.leased_keys),
     }

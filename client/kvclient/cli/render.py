@@ -145,12 +145,13 @@ def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> Non
     _print_rows(output, [_status_json(status) for status in results], STATUS_COLUMNS, rows)
 
 
-def print_members(results: Sequence[Member], output: str | None) -> None:
-    """Print one row per member, and a line about a pending upgrade."""
+def print_members(results: Sequence[Member], output: str | None, connection_options: str) -> None:
+    """Print one row per member, and for a pending upgrade the command that finishes it."""
     rows = [_member_row(member) for member in results]
     _print_rows(output, {"members": [_member_json(member) for member in results]}, MEMBER_COLUMNS, rows)
     if output != "json" and (pending := describe_pending_upgrade(results)):
-        click.echo(": ".join(pending), err=output == "plain")  # scripts read plain output by the line
+        state, next_step = pending
+        click.echo(f"{state}: {next_step} {connection_options}", err=output == "plain")  # scripts parse plain output
 
 
 def print_cluster_version(version: int, output: str | None) -> None:

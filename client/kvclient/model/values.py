@@ -2,8 +2,8 @@
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import Any, Final, Generic, cast
+from dataclasses import astuple, dataclass, fields, replace
+from typing import Any, Final, Generic, NoReturn, cast
 
 from kvclient.model.keys import to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, RangeResult, TxnResult, V
@@ -12,12 +12,42 @@ __all__ = ["BYTES", "JSON", "TEXT", "Codec", "UndecodableValue"]
 
 
 class UndecodableValue(ValueError):
-    """The stored `value` of `key` is not in the format of the client's codec."""
+    """The stored `value` of `key` is not in the format of the client's codec.
+
+    A read of one key raises this at once. A result with many entries, such as a range, a history or a watch, includes
+    the entry, and raises this only when that entry's `value` is read.
+    """
 
     def __init__(self, message: str, key: bytes = b"", value: bytes = b"") -> None:
         super().__init__(message)
         self.key = key
         self.value = value
+
+
+class _UndecodableEntry(KeyValue[Any]):
+    """An entry of a listing, whose `value` raises `UndecodableValue`. It compares and prints as the stored entry."""
+
+    _stored: KeyValue
+    _message: str
+
+    def __init__(self, stored: KeyValue, message: str) -> None:
+        vars(self).update(_stored=stored, _message=message)
+        for field in fields(stored):
+            if field.name != "value":
+                object.__setattr__(self, field.name, getattr(stored, field.name))  # the fields are frozen
+
+    @property
+    def value(self) -> NoReturn:
+        raise UndecodableValue(self._message, self.key, self._stored.value)
+
+    def _fields(self) -> tuple[object, ...]:
+        return astuple(self._stored)
+
+    def __repr__(self) -> str:
+        return f"<undecodable {self._stored!r}>"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._stored, self._message)
 
 
 # Not `slots`, with which `Codec[User](...)` raises TypeError on Python 3.11.
@@ -111,36 +141,40 @@ def holds_value(codec: Codec[V], kv: KeyValue, value: V | str) -> bool:
 
 
 def decode_kv(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
-    """Decode the value in `kv`."""
+    """Decode the value in `kv`, or raise `UndecodableValue`."""
     if codec is not BYTES:
         kv = _replace(kv, value=decode_value(codec, kv.key, kv.value, kv.lease))
     return cast("KeyValue[V]", kv)
 
 
+def decode_entry(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
+    """Decode one of many entries. An error is put off until its value is read, so that it hides no other entry."""
+    try:
+        return decode_kv(codec, kv)
+    except UndecodableValue as error:
+        return _UndecodableEntry(kv, str(error))
+
+
 def decode_range(codec: Codec[V], result: RangeResult, *, keys_only: bool = False) -> RangeResult[V]:
     """Decode the values in `result`, unless the read asked for none."""
     if codec is not BYTES and not keys_only:
-        result = _replace(result, kvs=tuple(decode_kv(codec, kv) for kv in result))
+        result = _replace(result, kvs=tuple(decode_entry(codec, kv) for kv in result))
     return cast("RangeResult[V]", result)
 
 
 def decode_event(codec: Codec[V], event: Event) -> Event[V]:
     """Decode the new and the previous value in `event`."""
     if codec is not BYTES:
-        kv, prev_kv = (None if kv is None else decode_kv(codec, kv) for kv in (event.kv, event.prev_kv))
+        kv, prev_kv = (None if kv is None else decode_entry(codec, kv) for kv in (event.kv, event.prev_kv))
         event = _replace(event, kv=kv, prev_kv=prev_kv)
     return cast("Event[V]", event)
 
 
 def decode_txn(codec: Codec[V], txn: TxnResult) -> TxnResult[V]:
     """Decode the values that a transaction has read."""
-    try:
-        if codec is not BYTES:
-            results = (decode_range(codec, one) if isinstance(one, RangeResult) else one for one in txn.results)
-            txn = _replace(txn, results=tuple(results))
-    except UndecodableValue as error:
-        error.add_note(f"The transaction was committed at revision {txn.revision}, with succeeded={txn.succeeded}.")
-        raise
+    if codec is not BYTES:
+        results = (decode_range(codec, one) if isinstance(one, RangeResult) else one for one in txn.results)
+        txn = _replace(txn, results=tuple(results))
     return cast("TxnResult[V]", txn)
 
 

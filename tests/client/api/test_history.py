@@ -159,7 +159,7 @@ def test_rollback_without_a_moment_undoes_the_last_change(client, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds([1, 2, 3], "parity"))
-def test_what_history_lists_can_be_restored_and_nothing_is_guessed_silently(client, seed):
+def test_a_value_that_compaction_kept_can_be_restored_but_a_compacted_prefix_cannot(client, seed):
     *_, states = write_at_random(client, random.Random(seed), 14)
     now = states[max(states)]
     for compacted in list(states)[1::3]:
@@ -173,13 +173,19 @@ def test_what_history_lists_can_be_restored_and_nothing_is_guessed_silently(clie
         for revision in range(1, compacted):
             later = [change for change in listed if change.revision > revision]
             assert list(client.history("a/", prefix=True, since=revision)) == later
-            try:
-                plan = client.rollback("a/", revision, prefix=True, dry_run=True)
-            except Compacted:
-                assert later == listed or later[0].revision <= compacted
-                continue
-            expected = {key: value for key, value in states[revision].items() if key in states[compacted]}
-            assert after(plan, now) == expected | {key: states[compacted][key] for key in plan.gap.created_keys}
+            with pytest.raises(Compacted):
+                client.rollback("a/", revision, prefix=True, dry_run=True)
+
+
+def test_rollback_to_a_compacted_time_does_not_take_a_lost_value_for_an_absent_key(address):
+    with Client(address, timeout=WAIT_S) as client:
+        client.put("host", "a")
+        good, bad = put_apart(client, "5432", "543two")
+        client.maintenance.compact(bad.revision)
+        for key, prefix in (("", True), ("k", False)):
+            with pytest.raises(Compacted):
+                client.rollback(key, good.time, prefix=prefix)
+        assert client.get("k") == bad.kv
 
 
 @pytest.mark.slow
@@ -189,18 +195,18 @@ def test_good_value_from_before_a_compaction_is_found_and_restored(address, monk
         (good,) = put_apart(client, "good")
         client.maintenance.compact(client.put("other", "1").revision)
     assert cli("rollback", "k", "--yes").code == 3, "its creation is too old to be undone"
-    for to in (["--to", "2"], ["--to", format_time(good.time)], [], ["--prefix", "--to", "2"]):
+    for to in (["--to", "2"], ["--to", format_time(good.time)], []):
         cli.ok("put", "k", "bad")
         assert cli.ok("diff", "k", "--since", "2").endswith(b"-good\n+bad\n")
-        result = cli("rollback", "k", "--yes", *to)
-        assert ("compaction" in result.err, cli.ok("get", "k")) == ("--prefix" in to, b"good\n")
+        cli.ok("rollback", "k", "--yes", *to)
+        assert cli.ok("get", "k") == b"good\n"
     assert cli("history", "k", "--since", "1d").out == cli.ok("history", "k")
     assert b"2" not in [
         line.split()[0] for line in cli("history", "k", "--since", format_time(good.time)).out.splitlines()
     ]
 
 
-@pytest.mark.parametrize("keys", [["k"], ["--prefix", "k"]])
+@pytest.mark.parametrize("keys", [["k"], ["--prefix", "k*"]])
 def test_diff_since_a_compacted_time_shows_what_is_left_but_rollback_does_not_guess(address, monkeypatch, keys):
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=address)
     for command in ("put k good", "put other 1", "compaction 3", "put k bad"):
@@ -238,7 +244,6 @@ def test_ordinary_permissions_apply(address):
             lambda: list(reader.history("secret")),
             lambda: list(reader.history("", prefix=True)),
             lambda: reader.diff("", 1, prefix=True),
-            lambda: reader.rollback("a/", 1, prefix=True, dry_run=True),
             lambda: reader.rollback("a/", 1, prefix=True),
         ):
             with pytest.raises(PermissionDenied):
@@ -386,7 +391,7 @@ def test_commands_take_an_exact_key_unless_told_otherwise(address, monkeypatch):
         cli.ok("put", key, "1")
     for command in (("diff", "--since", "1"), ("rollback", "--to", "1", "--dry-run")):
         assert b"limit_burst" not in cli.ok(*command, "limit")
-        assert b"limit_burst" in cli.ok(*command, "limit", "--prefix")
+        assert b"limit_burst" in cli.ok(*command, "limit*", "--prefix")
         assert cli(*command, "").code == 2
     cli.ok("rollback", "limit", "--to", "1", "--yes")
     assert cli.ok("get", "--prefix", "", "--keys-only") == b"limit_burst\n"

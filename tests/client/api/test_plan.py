@@ -21,11 +21,11 @@ def races(monkeypatch, endpoint):
     """Return a list of functions. Just before each transaction of a plan, the next one runs with another client."""
     pending, send = [], Planner._send
 
-    async def race_and_send(*arguments):
+    async def race_and_send(*arguments, **options):
         if pending and (race := pending.pop(0)):
             async with AsyncClient(endpoint, timeout=WAIT_S) as other:
                 await race(other)
-        return await send(*arguments)
+        return await send(*arguments, **options)
 
     monkeypatch.setattr(Planner, "_send", race_and_send)
     return pending
@@ -54,6 +54,28 @@ def test_a_change_of_any_key_at_the_last_moment_stops_the_whole_plan(client, rac
         assert "new" not in contents(client).values()
 
 
+def test_concurrent_calls_leave_the_pair_of_one_of_them(client, races):
+    client.put_many({"host": "a", "port": "1"})
+    races.append(lambda other: other.put_many({"host": "a", "port": "2"}))
+    client.put_many({"host": "b", "port": "1"})
+    assert contents(client) == {"host": "b", "port": "1"}
+
+
+def test_a_key_with_a_ttl_does_not_hide_a_new_key_from_prune(client, races):
+    client.put("a/session", "1", ttl=600)
+    races.append(lambda other: other.put("a/theirs", "1"))
+    with pytest.raises(PlanConflict):
+        client.put_many({"a/k": "1"}, prune="a/")
+
+
+def test_the_last_of_thousands_of_unchanged_keys_is_guarded_too(client, races):
+    values = {f"a/{number:04}": "same" for number in range(4200)}
+    client.put_many(values)
+    races.append(lambda other: other.delete("a/4199"))
+    with pytest.raises(PlanConflict):
+        client.put_many(values | {"a/0000": "new"}, prune="a/")
+
+
 def test_a_lock_that_is_taken_at_the_last_moment_stops_nothing(client, races):
     races.append(lambda other: other.put("a/lock", "held", ttl=600))
     client.put_many({"a/k": "1"}, prune="a/")
@@ -61,16 +83,16 @@ def test_a_lock_that_is_taken_at_the_last_moment_stops_nothing(client, races):
 
 
 def test_without_a_preview_a_busy_key_is_overwritten_but_keeps_a_lease(client, races):
-    races += [lambda other: other.put("k", "theirs"), lambda other: other.put("k", "theirs", ttl=600)]
+    races += [lambda other: other.put("k", "theirs")] * 2
     client.put_many({"k": "1"})
     assert contents(client) == {"k": "1"}
-    with pytest.raises(PlanConflict):
-        client.put_many({"k": "2"})
+    races.append(lambda other: other.put("k", "theirs", ttl=600))
+    assert client.put_many({"k": "2"}).leased_keys == (b"k",)
     assert client.get("k").lease
 
 
 def test_large_plan_goes_in_guarded_steps_on_request(client, races):
-    values = dict.fromkeys(["a/1", "a/2"], "x" * 900_000)
+    values = dict.fromkeys(["a/1", "a/2"], "x" * 1_100_000)
     good = client.put_many(values, atomic=False).revision
     base = client.delete("a/", prefix=True).revision
     for dry_run in (True, False):
@@ -98,7 +120,7 @@ def test_large_plan_goes_in_guarded_steps_on_request(client, races):
 async def test_steps_adapt_to_a_server_with_lower_limits(virtual_cluster):
     client, values = virtual_cluster.client(), {f"a/{number}": "1" for number in range(50)}
     await client.put_many(values, atomic=False)
-    assert len((await client.put_many(values | {"a/7": "2"}, prune="a/")).differences) == 1
+    assert len((await client.put_many(values | {"a/7": "2"}, prune="a/", atomic=False)).differences) == 1
 
 
 def test_put_many_keeps_to_its_namespace_and_prefix(client):

@@ -83,7 +83,7 @@ def test_unreachable_server(monkeypatch):
             assert (result.code, result.out) == (ExitCode.FAILED, b"")
 
 
-def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
+def test_partial_errors_are_reported_with_exit_code_4(monkeypatch):
 
     def reject_even_sequences(server: StreamServer, batch) -> ServerBatch:
         odd_writes = ClientBatch(entries=[entry for entry in batch.entries if entry.sequence % 2])
@@ -97,7 +97,7 @@ def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
     with stream_server(on_batch=reject_even_sequences) as server:
         result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *SHORT_RUN)
     document = json.loads(result.out)
-    assert result.code == ExitCode.FAILED
+    assert result.code == ExitCode.UNKNOWN_OUTCOME
     assert document["calls"] > 0
     assert document["errors"]["ResourceExhausted"] > 0
     assert "ResourceExhausted" in error_line(result.err)

@@ -250,12 +250,12 @@ def test_broken_pipe_exits_silently_with_141(cli):
 
 
 @pytest.mark.slow
-def test_unwritable_stdout_exits_with_3(cli, server):
-    for arguments in (["put", "a", "1"], ["status"]):
+def test_unwritable_stdout_exits_with_3_only_if_nothing_was_written(cli, server):
+    for arguments, code in ((["put", "a", "1"], 4), (["status"], 3)):
         with open("/dev/full", "wb") as full:
             result = cli.run_process(*arguments, stdout=full)
-        assert result.code == 3
-        assert error_line(result.err) == "cannot write to standard output: No space left on device"
+        assert result.code == code
+        assert error_line(result.err).startswith("cannot write to standard output: No space left on device")
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ def test_export_warns_when_prefix_matches_nothing(cli, client):
     assert (result.code, result.out, error_line(result.err)) == (
         0,
         b"",
-        "no key to export begins with everything.jsonl",
+        "no key to export begins with everything.jsonl/",
     )
 
 

@@ -3,7 +3,7 @@
 // The node that serves this page fetches each member's `is_reachable` and `lag_slots` from the leader. If no leader
 // answers, they are absent, and the node knows only which peers it is connected to (`is_connected`).
 
-import { badge, banner, element, formatInteger, formatSize, muted, plural, render, table } from "./view.js";
+import { badge, banner, clientCommand, element, formatInteger, formatSize, muted, plural, render, table } from "./view.js";
 
 const ALARM_ADVICE = {
   NOSPACE: "Writes that add data are refused. Free disk space, or delete keys and compact, or raise the quota.",
@@ -69,7 +69,7 @@ function upgradeBanners(members) {
   const others = members.filter(member => member.name && supported(member) < newest);
   const first = others.length ? `Once the new release is running on ${listNames(others)} too,` : "Once you trust the new release,";
   return [banner("warning", `An upgrade from cluster version ${current} to ${newest} is pending`,
-    `It can still be rolled back. ${first} run kv-client finalize-upgrade.`)];
+    `It can still be rolled back. ${first} run: ${clientCommand("finalize-upgrade")}`)];
 }
 
 function fact(label, value, detail) {

@@ -3,7 +3,7 @@
 import { TooLarge, deletions, poll, readKey, stampOf } from "./api.js";
 import { diffLines } from "./diff.js";
 import {
-  badge, code, element, errorNote, escapeBytes, formatSize, hex, link, muted, note, render, toByteArray,
+  badge, clientCommand, code, element, errorNote, escapeBytes, formatSize, hex, link, muted, note, render, toByteArray,
 } from "./view.js";
 
 const VERSIONS_MAX = 5;
@@ -121,7 +121,7 @@ function describeDifference(before, after) {
 }
 
 function rollbackCommand({ key, mod_revision }) {
-  const text = `kv-client rollback --to ${mod_revision} ${key.startsWith("-") ? "-- " : ""}${quoteForShell(key)}`;
+  const text = clientCommand("rollback", "--to", mod_revision, ...(key.startsWith("-") ? ["--", key] : [key]));
   const command = element("code", { class: "muted" }, text);
   const button = element("button", { "aria-label": `Copy the command that restores revision ${mod_revision}` }, "Copy");
   button.addEventListener("click", () => {
@@ -129,13 +129,4 @@ function rollbackCommand({ key, mod_revision }) {
     if (document.execCommand("copy")) button.textContent = "Copied"; // `navigator.clipboard` would need TLS
   });
   return element("p", { class: "row" }, command, button);
-}
-
-/** Spell a key as one word for a shell. Anyone may have chosen the key, so only harmless characters stay bare. */
-function quoteForShell(key) {
-  if (/^[\w/.:-]+$/.test(key)) return key;
-  const text = escapeBytes(key);
-  if (!text.includes("\\")) return `'${text.replaceAll("'", "'\\''")}'`;
-  // Escaped bytes need bash or zsh.
-  return `$'${text.replace(/['!`$"]/g, character => `\\x${hex(character.charCodeAt(0))}`)}'`;
 }

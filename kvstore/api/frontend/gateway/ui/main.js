@@ -77,6 +77,7 @@ async function showLogin(reason) {
   sessionController.abort();
   pageController.abort();
   sessionStorage.removeItem("token");
+  sessionStorage.removeItem("user");
   for (const id of ["identity", "keys", "history", "changes", "leases"]) render(id); // empties the element
   byId("content").hidden = byId("switch-user").hidden = true;
   byId("login").hidden = false;
@@ -93,6 +94,7 @@ byId("login").addEventListener("submit", async event => {
     const credentials = Object.fromEntries(new FormData(event.target));
     const { token } = await call("auth/authenticate", credentials, new AbortController().signal);
     sessionStorage.setItem("token", token);
+    sessionStorage.setItem("user", credentials.name);
     location.reload();
   } catch (error) {
     render("login-error", error.message.includes("no leader") ? NO_LEADER : error.message.replace("etcdserver: ", ""));

@@ -98,3 +98,21 @@ export function unescapeBytes(text) {
     .join("")
     .replace(/\\\\|\\x([0-9a-f]{2})/gi, (_, digits) => (digits ? String.fromCharCode(parseInt(digits, 16)) : "\\"));
 }
+
+/** Return a kv-client command that reaches this page's node as the signed-in user. `words` are byte strings. */
+export function clientCommand(name, ...words) {
+  const port = location.port || (location.protocol === "https:" ? 443 : 80); // kv-client would assume 2379
+  const options = ["--endpoints", `${location.protocol}//${location.hostname}:${port}`];
+  const user = sessionStorage.getItem("user");
+  if (user) options.push("--user", String.fromCharCode(...new TextEncoder().encode(user)));
+  return ["kv-client", name, ...options, ...words].map(quoteForShell).join(" ");
+}
+
+/** Spell a key as one word for a shell. Anyone may have chosen the key, so only harmless characters stay bare. */
+function quoteForShell(key) {
+  if (/^[\w/.:-]+$/.test(key)) return key;
+  const text = escapeBytes(key);
+  if (!text.includes("\\")) return `'${text.replaceAll("'", "'\\''")}'`;
+  // Escaped bytes need bash or zsh.
+  return `$'${text.replace(/['!`$"]/g, character => `\\x${hex(character.charCodeAt(0))}`)}'`;
+}

@@ -1,0 +1,148 @@
+"""The transaction that commits a plan, and the comparisons that reject it if anything that the plan read has changed.
+
+A comparison of a range notices new keys but not deleted ones, so each permanent key also has a comparison of its own.
+Keys with a lease come and go all the time, which must not stop a plan. A range that holds only such keys is therefore
+just required to gain no permanent key.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._connection.calls import TXN_OPERATIONS_MAX, parse_key_value
+from kvclient.model.keys import KeyRange
+from kvclient.model.results import KeyValue
+
+PARTS_MAX: Final = 40_000
+"""The comparisons and operations that kvstore takes in one transaction, whatever its flags."""
+
+# The list lengths of nested transactions add up toward the server's limit, so three levels of this length fit.
+_FAN_OUT: Final = TXN_OPERATIONS_MAX // 4
+_REVISION_MAX: Final = 2**63 - 1
+
+
+class Guards:
+    """The conditions of one transaction. Keys include the namespace.
+
+    Attributes:
+        count: The number of conditions. Those beyond `PARTS_MAX` are only counted, because they cannot be sent.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._compares: list[rpc.Compare] = []
+        self._leased_ranges: list[KeyRange] = []
+
+    def require_revision(self, key: bytes, mod_revision: int) -> None:
+        """Require that `key` was last written in `mod_revision`, or with 0 that it is absent."""
+        self._add(rpc.Compare(key=key, target="MOD", result="EQUAL", mod_revision=mod_revision))
+
+    def require_lease(self, key: bytes) -> None:
+        """Require that `key` exists and has a lease."""
+        self._add(rpc.Compare(key=key, target="LEASE", result="NOT_EQUAL", lease=0))
+
+    def require_no_lease(self, key: bytes) -> None:
+        """Require that `key` is permanent or absent."""
+        self._add(rpc.Compare(key=key, target="LEASE", result="EQUAL", lease=0))
+
+    def require_no_put_after(self, keys: KeyRange, revision: int) -> None:
+        """Require that no key in a range is newer than `revision`."""
+        start, end = keys
+        self._add(rpc.Compare(key=start, range_end=end, target="MOD", result="LESS", mod_revision=revision + 1))
+
+    def require_no_permanent_key(self, keys: KeyRange) -> None:
+        """Require that every key in a range has a lease, or that it has no keys."""
+        self.count += 1
+        if self.count <= PARTS_MAX:
+            self._leased_ranges.append(keys)
+
+    def _add(self, compare: rpc.Compare) -> None:
+        self.count += 1
+        if self.count <= PARTS_MAX:
+            self._compares.append(compare)
+
+    def build_txn(self, operations: Sequence[rpc.RequestOp]) -> rpc.TxnRequest:
+        """Build a transaction that runs `operations` if all conditions hold, and otherwise fails as `FutureRevision`.
+
+        A flat transaction holds only 128 comparisons and operations, so they are spread over the leaves of a tree. A
+        failed comparison would skip only its own leaf. Each leaf therefore reads a future revision in that case:
+        kvstore and etcd choose and validate all branches before they write, so this read rejects the whole request.
+        """
+        assert len(operations) <= len(self._compares) <= self.count <= PARTS_MAX
+        nodes = []
+        for start in range(0, len(self._compares), _FAN_OUT):
+            end = start + _FAN_OUT
+            nodes.append(_leaf(self._compares[start:end], operations[start:end]))
+        nodes += map(_reject_permanent_keys, self._leased_ranges)
+        # Even a single leaf is nested, because etcd's other members skip the reads of the outermost transaction.
+        while True:
+            children = [rpc.RequestOp(request_txn=node) for node in nodes]
+            starts = range(0, len(children), _FAN_OUT)
+            nodes = [rpc.TxnRequest(success=children[start : start + _FAN_OUT]) for start in starts]
+            if len(nodes) == 1:
+                return nodes[0]
+
+
+class NewKeyGuard:
+    """Adds the conditions that a range has gained no permanent key since `revision`.
+
+    Call `add_key` for each key of that revision in order, and then `finish`. A *gap* is the range between two
+    neighboring permanent keys. A gap with leased keys gets its own condition; one covers all between two such gaps.
+    """
+
+    def __init__(self, guards: Guards, keys: KeyRange, revision: int) -> None:
+        self._guards = guards
+        self._revision = revision
+        self._end = keys.range_end
+        self._unguarded_start = keys.key
+        self._gap_start = keys.key
+        self._gap_has_lease = False
+
+    def add_key(self, key: bytes, *, is_leased: bool) -> None:
+        """Note the next key."""
+        if is_leased:
+            self._gap_has_lease = True
+            return
+        if self._gap_has_lease:
+            self._guard_up_to(key)
+        self._gap_start = key + b"\0"
+        self._gap_has_lease = False
+
+    def finish(self) -> None:
+        """Guard the rest of the range."""
+        if self._gap_has_lease:
+            self._guard_up_to(self._end)
+        else:
+            self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._end), self._revision)
+
+    def _guard_up_to(self, gap_end: bytes) -> None:
+        if self._unguarded_start < self._gap_start:
+            self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._gap_start), self._revision)
+        self._guards.require_no_permanent_key(KeyRange(self._gap_start, gap_end))
+        self._unguarded_start = gap_end
+
+
+def never_run(txn: rpc.TxnRequest, key: bytes) -> None:
+    """Add a false comparison of `key`, so that the server checks `txn` but runs none of it."""
+    txn.compare.add(key=key, target="MOD", result="LESS", mod_revision=0)
+
+
+def overwritten_keys(response: rpc.TxnResponse) -> Iterator[KeyValue]:
+    """Yield what the puts of a tree of transactions have replaced, if they asked for `prev_kv`."""
+    for result in response.responses:
+        yield from overwritten_keys(result.response_txn)
+        if result.response_put.HasField("prev_kv"):
+            yield parse_key_value(result.response_put.prev_kv)
+
+
+def _leaf(compares: Sequence[rpc.Compare], operations: Sequence[rpc.RequestOp]) -> rpc.TxnRequest:
+    reject = rpc.RequestOp(request_range=rpc.RangeRequest(key=compares[0].key, revision=_REVISION_MAX))
+    return rpc.TxnRequest(compare=compares, success=operations, failure=[reject])
+
+
+def _reject_permanent_keys(keys: KeyRange) -> rpc.TxnRequest:
+    # An empty range is compared like one absent key, which has no lease, so it needs a second comparison.
+    all_leased = rpc.Compare(key=keys.key, range_end=keys.range_end, target="LEASE", result="NOT_EQUAL", lease=0)
+    is_empty = rpc.Compare(key=keys.key, range_end=keys.range_end, target="VERSION", result="EQUAL", version=0)
+    return rpc.TxnRequest(compare=[all_leased], failure=[rpc.RequestOp(request_txn=_leaf([is_empty], []))])

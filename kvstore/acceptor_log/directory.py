@@ -23,9 +23,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OlderFormat
-from kvstore.before_1_0.formats import is_from_development_build
+from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, PrereleaseData
 from kvstore.system import platform
+from kvstore.system.prerelease import is_prerelease_directory
 from kvstore.system.safe_paths import check_leftovers, resolve_directory
 
 logger = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ class DataDirectory:
     Raises:
         DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
             Also if it has no store itself, but `kvstore-etcd` or etcd has kept one inside it.
-        OlderFormat: If an earlier build wrote it.
+        PrereleaseData: If it is from a pre-release build.
     """
 
     def __init__(self, path: Path) -> None:
@@ -97,7 +97,7 @@ class DataDirectory:
             for directory in created:
                 sync_directory(directory.parent)
             check_leftovers(path, (name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)))
-        refuse_older_format(path)
+        refuse_prerelease_data(path)
 
     def lock(self) -> None:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process."""
@@ -175,11 +175,10 @@ def _refuse_data_in_subdirectory(path: Path) -> None:
         raise DirectoryUnusable(path, reason=reason)
 
 
-def refuse_older_format(directory: Path) -> None:
-    """Raise `OlderFormat` if an earlier build wrote a database in `directory`, without touching any file."""
-    for name in ("acceptor.db", "state.db"):
-        if is_from_development_build(directory / name):
-            raise OlderFormat(directory / name)
+def refuse_prerelease_data(directory: Path) -> None:
+    """Raise `PrereleaseData`, without changing any file, if `directory` is from a pre-release build."""
+    if is_prerelease_directory(directory):
+        raise PrereleaseData(directory)
 
 
 def sync_directory(path: Path) -> None:

@@ -7,6 +7,8 @@ cluster again.
 
 from pathlib import Path
 
+from kvstore.system import prerelease
+
 _CANNOT_VOTE = "this node must not vote with this log"
 
 
@@ -72,14 +74,11 @@ class UnknownFormat(StorageError):
         )
 
 
-class OlderFormat(StorageError):
-    """A data directory or a backup was written by a development build, whose formats no release reads."""
+class PrereleaseData(StorageError):
+    """A data directory, a backup or an archive is from a pre-release build."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__(
-            f"{path} is in the format of an earlier build; nothing was touched; run the old cluster with that build, "
-            "copy it with `kv-admin import-etcd ENDPOINT FILE`, and restore FILE into new data directories"
-        )
+    def __init__(self, path: Path | str) -> None:
+        super().__init__(prerelease.describe_refusal(path))
 
 
 class PragmaRejected(StorageError):

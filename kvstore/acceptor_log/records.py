@@ -81,7 +81,7 @@ def configuration_to_json(configuration: ClusterConfiguration) -> dict[str, Any]
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(member): address for member, address in configuration.addresses.items()},
-        "read_lease_ms": configuration.unused,
+        "read_lease_ms": 0,  # means nothing, but the state hash covers it
         # The unique id of each member's log.
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
@@ -99,7 +99,6 @@ def configuration_from_json(fields: dict[str, Any]) -> ClusterConfiguration:
         voters=tuple(AcceptorId(n) for n in fields["voters"]),
         learners=tuple(AcceptorId(n) for n in fields["learners"]),
         addresses={AcceptorId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
-        unused=fields["read_lease_ms"],
         storage_ids={AcceptorId(int(n)): bytes.fromhex(text) for n, text in fields["storage_ids"].items()},
         promoting=tuple(fields["promoting"]),
         leaving=tuple(fields["leaving"]),

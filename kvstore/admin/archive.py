@@ -22,13 +22,12 @@ from kvclient.api.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.log_pb2 import LogReadResponse
 
+from kvstore.acceptor_log.errors import PrereleaseData
 from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.admin.restore import RestoreSummary, restore
-from kvstore.before_1_0 import queue_steps
-from kvstore.before_1_0.increments import cut_increment
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
@@ -133,7 +132,7 @@ def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResp
 
 
 def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
-    """Return the timeline of a page or a segment. It is empty in the segments of earlier releases."""
+    """Return the timeline of a page or a segment."""
     return tuple(Run(run.first_slot, run.digest) for run in page.runs)
 
 
@@ -447,6 +446,8 @@ class Archive:
                 return restore(backup, data_dir, replay=replay, **options)
         except UnusableBackup as error:
             raise _UnusableFile(suspect, error) from error
+        except PrereleaseData:
+            raise PrereleaseData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
 
 
 def _unix_ms(time: datetime) -> int:
@@ -457,12 +458,6 @@ def batch_time_ms(encoded: bytes) -> int:
     """Return the time in a slot's batch, or 0 if it has no batch."""
     value = decode_value(encoded)
     return decode_batch(value.data).origin.time_ms if isinstance(value, Payload) else 0
-
-
-def is_replayable(segment: LogReadResponse) -> bool:
-    """Return whether this release can apply all commands of a segment."""
-    values = map(decode_value, segment.values)
-    return not queue_steps.any_step_in(decode_batch(value.data) for value in values if isinstance(value, Payload))
 
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:
@@ -508,6 +503,4 @@ class _BatchUpTo:
             for lease_id in entry.update_leases.expire:
                 yield Entry(principal=entry.principal, update_leases={"expire": [lease_id]})
         else:
-            if len(entry.increment.deltas) > revisions and entry.increment.key:
-                cut_increment(entry.increment, self._store.get(entry.increment.key)[0], revisions)
             yield entry

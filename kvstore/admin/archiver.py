@@ -41,7 +41,6 @@ from kvstore.admin.archive import (
     batch_time_ms,
     check_base_name,
     describe_lost_manifest,
-    is_replayable,
     list_files,
     read_segment,
     runs_of,
@@ -84,7 +83,6 @@ class _Verdict(NamedTuple):
     version: Version | None
     problem: str = ""
     is_foreign: bool = False
-    is_replayable: bool = True  # by this release; the file is intact either way
 
 
 class _Tip(NamedTuple):
@@ -408,7 +406,7 @@ class Archiver(Collector):
             report = report._replace(expired=tuple(expired))
         # These were taken a moment ago, and the next segment will reach them.
         new_bases = [file for file in _intact_bases(verdicts) if file.end > manifest.end]
-        return report._replace(due=self._find_due_jobs(report, new_bases, verdicts, now_ms=present.time_ms))
+        return report._replace(due=self._find_due_jobs(report, new_bases, now_ms=present.time_ms))
 
     def _report_coverage(
         self, listed: list[File], verdicts: dict[File, _Verdict], manifest: Manifest, *, now_ms: int
@@ -429,12 +427,8 @@ class Archiver(Collector):
             oldest_kept=self._choose_oldest_kept(planner.bases, now_ms) if is_whole else None,
         )
 
-    def _find_due_jobs(
-        self, report: Report, new_bases: list[File], verdicts: dict[File, _Verdict], *, now_ms: int
-    ) -> frozenset[str]:
+    def _find_due_jobs(self, report: Report, new_bases: list[File], *, now_ms: int) -> frozenset[str]:
         bases = [*new_bases, *report.span.bases] if report.span and report.is_whole else new_bases
-        replayable_from = max((file.end for file, verdict in verdicts.items() if not verdict.is_replayable), default=0)
-        bases = [base for base in bases if base.end >= replayable_from]
         has_recent_base = any(-_CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
@@ -476,7 +470,6 @@ class Archiver(Collector):
 
     def _judge(self, present: LogReadResponse, file: File, version: Version | None) -> _Verdict:
         self._check_running()
-        can_replay = True
         try:
             if file.kind == "base":
                 with self._location.fetched(file.name) as path:
@@ -487,13 +480,12 @@ class Archiver(Collector):
             else:
                 segment = read_segment(self._location, file, present.header.cluster_id)
                 runs = runs_of(segment)
-                can_replay = is_replayable(segment)
         except UnusableBackup as error:
             return _Verdict(version, str(error))
         except (StorageRefused, OSError) as error:  # a storage that does not answer fails the whole reconciliation
             return _Verdict(None, str(error), is_foreign=file.name in self._manifest.foreign)
         if _is_in_history(file.end, runs, present):
-            return _Verdict(version, is_replayable=can_replay)
+            return _Verdict(version)
         return _Verdict(version, f"{self._location.describe(file.name)} is not from this cluster's history", True)
 
     def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:

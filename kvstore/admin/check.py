@@ -26,13 +26,9 @@ from kvstore.acceptor_log.opening import (
     verify_identity_against_mark,
     verify_log,
 )
-from kvstore.acceptor_log.records import decode_value
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file
 from kvstore.admin.restore import restore
-from kvstore.before_1_0 import queue_steps
-from kvstore.paxos.types import Payload
-from kvstore.state.apply import decode_batch
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -136,11 +132,10 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, LogM
 
 
 def check_log(data_dir: Path) -> CheckResult:
-    """Verify the acceptor log's checksums, hash chain and high-water mark, and that this release can replay it."""
+    """Verify the acceptor log's checksums, hash chain and high-water mark."""
     try:
         with open_verified_log(data_dir) as (connection, meta):
             count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
-            _refuse_queue_steps(connection, meta, data_dir / "state.db")
     except (AdminError, StorageError) as error:
         return CheckResult(name="acceptor log", ok=False, detail=str(error))
     identity = meta.identity
@@ -193,20 +188,6 @@ def check_state(
         f"hash {counters.state_hash[:16]}: all rows verified"
     )
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
-
-
-def _refuse_queue_steps(log: sqlite3.Connection, meta: LogMetadata, state_db: Path) -> None:
-    """Raise `AdminError` if a slot that is still to be applied would keep the node from starting."""
-    try:
-        with closing(open_state_read_only(state_db)) as state:
-            first_slot = max(read_progress(state).applied_end, meta.truncated_prefix.first_slot)
-    except (sqlite3.Error, UnicodeDecodeError, StateUnusable):
-        return  # `check_state` reports it
-    query = "SELECT slot, value FROM records WHERE slot >= ? AND sequence > ? ORDER BY sequence"
-    last_values = dict(log.execute(query, (first_slot, meta.truncated_prefix.sequence)))
-    for slot, encoded in sorted(last_values.items()):
-        if isinstance(value := decode_value(encoded), Payload) and queue_steps.any_step_in([decode_batch(value.data)]):
-            raise AdminError(queue_steps.refusal(slot))
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | StorageError:

@@ -20,10 +20,9 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory
-from kvstore.acceptor_log.errors import OlderFormat
+from kvstore.acceptor_log.errors import PrereleaseData
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.api.maintenance import BackupTrailer
-from kvstore.before_1_0.formats import is_from_development_build
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.peers.snapshot.stream import (
     Frame,
@@ -46,6 +45,7 @@ from kvstore.state.restore import describe_restored_backup, prepare_for_restore
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
 from kvstore.system import platform
+from kvstore.system.prerelease import is_prerelease_state, lacks_application_id
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
@@ -119,9 +119,10 @@ def restore(
 
     Raises:
         AdminError: If the backup is corrupt or too new, the directory is unusable or the bump is too large.
+        PrereleaseData: If the backup is from a pre-release build.
     """
-    if is_from_development_build(backup):
-        raise OlderFormat(backup)
+    if lacks_application_id(backup):
+        raise PrereleaseData(backup)
     for leftover in data_dir.glob(f"{_SCRATCH_PREFIX}*"):  # from a run that was killed
         shutil.rmtree(leftover, ignore_errors=True)
     if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
@@ -137,6 +138,7 @@ def restore(
         with closing(sqlite3.connect(incoming)) as connection:
             _refuse_acceptor_log(connection, backup)
             _check_database(connection)
+            _refuse_prerelease_state(connection, backup)
         with closing(open_state(incoming)) as connection:
             store = Store(connection)
             verify_rows(incoming)
@@ -179,6 +181,11 @@ def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
         raise UnusableBackup(
             f"{backup} is an acceptor log, not a backup; use one from `kv-admin backup`, or a stopped node's state.db"
         )
+
+
+def _refuse_prerelease_state(connection: sqlite3.Connection, backup: Path) -> None:
+    if is_prerelease_state(connection):
+        raise PrereleaseData(backup)
 
 
 def _check_cluster_version(store: Store) -> None:
@@ -235,6 +242,9 @@ def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Ca
         with closing(create_scratch_state(target)) as connection:
             writer = SnapshotWriter(connection, StateLimits(), with_index=False)
             for frame in _read_frames(source, digest, progress):
+                if frame.kind is FrameKind.TABLES:  # before the writer verifies rows by this release's rules
+                    with closing(open_frame(frame.payload)) as tables:
+                        _refuse_prerelease_state(tables, backup)
                 writer.write(frame)
     else:
         with target.open("xb") as file:

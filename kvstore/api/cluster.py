@@ -47,7 +47,6 @@ from kvstore.replica.membership.changes import (
     UpdateMember,
 )
 from kvstore.system.release import RELEASE
-from kvstore.system.versions import version_in_use
 
 _DETAILS_TIMEOUT_S: Final = 2.0
 _CATCH_UP_TIMEOUT_S: Final = 1.0
@@ -130,7 +129,7 @@ class ClusterService(Service):
         listed = await self._carry_out(ListMembers(), context)
         newest = max(progress.version for progress in listed.progress)
         raised = await self._carry_out(RaiseVersion(newest), context)
-        return UpgradeFinalizeResponse(cluster_version=version_in_use(raised.configuration.version))
+        return UpgradeFinalizeResponse(cluster_version=raised.configuration.version)
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
@@ -164,7 +163,7 @@ class ClusterService(Service):
                 outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
         members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
         for member in members.values():
-            member.details.cluster_version = version_in_use(outcome.configuration.version)
+            member.details.cluster_version = outcome.configuration.version
         for progress in outcome.progress:
             details = members[node_id_of(progress.acceptor_id)].details
             details.is_reachable = progress.is_reachable

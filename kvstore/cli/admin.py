@@ -31,7 +31,7 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from kvstore.acceptor_log.directory import refuse_older_format
+from kvstore.acceptor_log.directory import refuse_prerelease_data
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
@@ -68,7 +68,7 @@ class _Cli(ReportingGroup):
 
 
 def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
-    refuse_older_format(directory)
+    refuse_prerelease_data(directory)
     return directory
 
 
@@ -142,7 +142,7 @@ def check(ctx: click.Context, *, source: str, output: str) -> None:
 
 
 def _check_directory(directory: Path) -> list[CheckResult]:
-    refuse_older_format(directory)
+    refuse_prerelease_data(directory)
     with _progress() as progress:
         task = progress.add_task(f"verifying {escape(str(directory))}", total=None)
         return [

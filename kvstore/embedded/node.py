@@ -40,7 +40,7 @@ from kvstore.embedded.settings import (
     resolve,
     to_toml,
 )
-from kvstore.system import processes
+from kvstore.system import prerelease, processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.owners import (
     DISMISSED,
@@ -112,6 +112,7 @@ class EmbeddedNode:
         with ExitStack() as on_failure, self._reporting_os_errors():
             on_failure.push(self)
             self._check_directory()
+            self._refuse_prerelease_data()
             self._had_lock_file = (self._directory / OWNERS_LOCK).exists()
             if not wait_until(self._try_to_create_and_own, timeout_s=_TIMEOUT_S):
                 raise OpenError(f"{self._directory} is locked by a node that has been stopping for {_TIMEOUT_S:g} s")
@@ -235,6 +236,12 @@ class EmbeddedNode:
                     f"cannot open {self._directory}: it is not a kvstore data directory, and holds other files such "
                     f"as {name!r}; choose a new or empty directory"
                 )
+
+    def _refuse_prerelease_data(self) -> None:
+        """Refuse now what a new node would refuse, so that a running node is not stopped to make way for it."""
+        with _fork_lock:  # a forked child must not inherit an open SQLite connection
+            if prerelease.is_prerelease_directory(self._directory):
+                raise OpenError(prerelease.describe_refusal(self._directory))
 
     def _may_precede_store(self, path: Path) -> bool:
         """Return whether a directory without an acceptor log can hold this file, and still become a store."""

@@ -8,8 +8,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.before_1_0.settings import DROPPED_SETTINGS
-
 Settings = dict[str, str | int]
 
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
@@ -40,10 +38,9 @@ def to_toml(settings: Settings) -> str:
 
 
 def from_toml(text: str) -> Settings:
-    """Parse settings, leaving out those that follow from the path or no longer exist."""
-    ignored = (*OWN_SETTINGS, *DROPPED_SETTINGS)
+    """Parse settings, leaving out those that follow from the path."""
     try:
-        return {name: value for name, value in tomllib.loads(text).items() if name not in ignored}
+        return {name: value for name, value in tomllib.loads(text).items() if name not in OWN_SETTINGS}
     except tomllib.TOMLDecodeError as error:
         raise OpenError(f"the store's settings are not TOML: {error}; correct or delete its settings.toml") from error
 

@@ -24,7 +24,6 @@ class ClusterConfiguration(Configuration):
         version: The cluster version: that of the formats which every member supports.
         change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
             that the leader made by itself, such as an automatic promotion.
-        unused: Means nothing. Older logs have a number here, which must be kept because the state hash covers it.
     """
 
     addresses: Mapping[AcceptorId, str] = field(default_factory=dict)
@@ -34,7 +33,6 @@ class ClusterConfiguration(Configuration):
     removed: tuple[AcceptorId, ...] = ()
     version: int = 0
     change_ids: tuple[str, ...] = ()
-    unused: int = 0
 
     @classmethod
     def of(cls, configuration: Configuration) -> Self:

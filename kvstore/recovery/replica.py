@@ -8,7 +8,7 @@ server, the simulator and the tests all run the same recovery.
 import logging
 import sqlite3
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -16,8 +16,6 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
-
-from kvproto.command_pb2 import CommandBatch
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
@@ -33,7 +31,6 @@ from kvstore.acceptor_log.meta import LogMetadata
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.acceptor_log.records import decode_value, encode_value
 from kvstore.acceptor_log.types import RecoveredLog
-from kvstore.before_1_0 import queue_steps
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import (
@@ -44,7 +41,7 @@ from kvstore.paxos.durability import (
     LogWrite,
     RecoveredState,
 )
-from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, Value, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, WriteId
 from kvstore.recovery.integrity import check_pages, verify_rows
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leadership.handover import campaign_delay_s
@@ -234,7 +231,7 @@ def open_store(
     is_only_copy = first_slot > 0 and not has_peers
     try:
         if is_only_copy and marker.exists():
-            # Nothing can replace it, so look again. Early builds also marked what another Python had written.
+            # Nothing can replace it, so check it again: the fault may have been in memory, and not on the disk.
             check_pages(state_db, with_indexes=True)
             verify_rows(state_db)
             logger.warning("state.db was marked as corrupt, but passes every check; using it")
@@ -395,7 +392,6 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
 
     Raises:
         SnapshotNeeded: If slots are missing between the state and the log.
-        StateFormatError: If a slot that is still to be applied needs an earlier release.
     """
     if missing := missing_records(log, store):
         log.append(LogWrite(WriteId(0), missing))
@@ -407,10 +403,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
     # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
-    for slot, vote in sorted(recovered.accepted.items()):  # before any vote, so that the earlier release still starts
-        if queue_steps.any_step_in(_batches_in([vote.value])):
-            raise StateFormatError(queue_steps.refusal(slot))
-    # Only after a restore, the loss of the log or an upgrade. A crash never shortens the log.
+    # Only after a restore or the loss of the log. A crash never shortens the log.
     if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
@@ -421,15 +414,11 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     return log.recover(from_slot=applied_end)
 
 
-def _batches_in(values: Iterable[Value]) -> Iterator[CommandBatch]:
-    return (decode_batch(value.data) for value in values if isinstance(value, Payload))
-
-
 def _is_replayable(log: AcceptorLog, start: Slot, end: Slot) -> bool:
-    """Return whether peers can catch up on [start, end): each slot has a record, which this release can apply."""
+    """Return whether peers can catch up on [start, end): each slot has a record."""
     while start < end:
         page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
-        if not page or queue_steps.any_step_in(_batches_in(entry.value for entry in page)):
+        if not page:
             return False
         start = Slot(page[-1].slot + 1)
     return True

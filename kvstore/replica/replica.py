@@ -92,7 +92,6 @@ from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
-from kvstore.system.versions import version_in_use
 
 
 class Replica:
@@ -402,7 +401,7 @@ class Replica:
     @property
     def cluster_version(self) -> int:
         """The cluster version in effect. Whatever is proposed from now on is applied under this one or a later one."""
-        return version_in_use(ClusterConfiguration.of(self.configurations()[0].configuration).version)
+        return ClusterConfiguration.of(self.configurations()[0].configuration).version
 
     def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
         """Return whether `message` is a vote only for slots already decided. Safe to call during an iteration."""

@@ -25,7 +25,6 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.before_1_0 import queue_steps
 from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
@@ -88,7 +87,6 @@ class Executor:
         self._sessions = sessions
         self._limits = limits
         self._budget = budget
-        self.version = 0  # the cluster version of the current batch
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
@@ -106,8 +104,6 @@ class Executor:
         if cached is not None:
             yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
             return cached
-        if self.version <= queue_steps.LAST_VERSION_WITH_STEPS and queue_steps.has_step(entry.txn):
-            raise UnknownCommand(queue_steps.problem(slot), queue_steps.REMEDY)
         result: CommandResult | EncodedTxnResponse
         try:
             if self._auth.is_enabled:

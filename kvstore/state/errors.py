@@ -239,8 +239,8 @@ class SequenceInvalid(RequestRejected):
 class UnknownCommand(Exception):
     """The log contains a command that this release cannot apply. The replica must stop, or its state would diverge."""
 
-    def __init__(self, problem: str, remedy: str = "upgrade this node") -> None:
-        super().__init__(f"{problem}: {remedy}")
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"{problem}: upgrade this node")
         self.problem = problem  # without the remedy, which suits only a node
 
 

@@ -21,7 +21,6 @@ from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
-from kvstore.system.versions import ENDS_WITH_KEYS_VERSION
 
 TTL_MIN_S: Final = 2
 """etcd's default minimum. A shorter lease would not survive a leader election."""
@@ -206,16 +205,11 @@ class Leases:
 
 
 class LeaseTable(Leases):
-    """The leases, with the changes that commands make to them.
-
-    Attributes:
-        version: The cluster version of the current batch.
-    """
+    """The leases, with the changes that commands make to them."""
 
     def __init__(self, database: Database, state_hash: StateHash, clock: LeaseClock) -> None:
         super().__init__(database, clock)
         self._hash = state_hash
-        self.version = 0
 
     def is_due(self, lease_id: int) -> bool:
         """Return whether the lease exists and the clock has reached its deadline."""
@@ -244,7 +238,7 @@ class LeaseTable(Leases):
 
     def add(self, lease_id: int, ttl_s: int, ends_with_keys: bool) -> Lease:
         """Create a lease with the TTL that `check_grant` has returned."""
-        row = self._start(lease_id, -ttl_s if ends_with_keys and self.version >= ENDS_WITH_KEYS_VERSION else ttl_s)
+        row = self._start(lease_id, -ttl_s if ends_with_keys else ttl_s)
         if len(self._cache) < _CACHED_MAX:  # a put with a TTL looks up the lease of the previous one
             self._cache[lease_id] = row
         self.count += 1

@@ -14,7 +14,6 @@ bump happens at the first start, in `bump_revision_after_restore`.
 
 import sqlite3
 
-from kvstore.before_1_0.revisions import is_in_microseconds, restored_in_microseconds
 from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
 from kvstore.state.database.schema import BUMP_PENDING_ROW, clear_installed_snapshot_mark, read_progress, write_progress
 from kvstore.state.database.tables import META, RESPONSES, read_meta_value
@@ -28,6 +27,8 @@ _RESTORED_FROM = "restored_from"
 _EPOCH_ROW = "revision_epoch_ms"
 _EPOCH_MS = 1_767_225_600_000  # 2026-01-01 00:00 UTC
 _REVISIONS_PER_MS = 100
+_UNIX_TIME_MIN_US = 10**15
+"""An imported revision this high is taken for a Unix time in microseconds, and a restore keeps that scale."""
 _FALLBACK_BUMP = 1_000_000_000
 """The least that is added to a revision which is ahead of the clock. The value is from etcd's documentation."""
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
@@ -74,13 +75,15 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
     # Bump only if a restore requested it and no slot has been applied since.
     if read_meta_value(connection, BUMP_PENDING_ROW) != str(store.applied_end):
         return
-    epoch_ms = read_meta_value(connection, _EPOCH_ROW)
-    # Without the row, an earlier build restored this directory, and may have started the other nodes by its own rule.
-    if not epoch_ms or is_in_microseconds(store.revision, bootstrap_time_ms):
-        revision = restored_in_microseconds(store.revision, bootstrap_time_ms)
+    epoch_ms = int(read_meta_value(connection, _EPOCH_ROW))
+    by_clock = (bootstrap_time_ms - epoch_ms) * _REVISIONS_PER_MS
+    bootstrap_time_us = bootstrap_time_ms * 1000
+    if store.revision < by_clock:
+        revision = by_clock
+    elif _UNIX_TIME_MIN_US <= store.revision < bootstrap_time_us:
+        revision = bootstrap_time_us
     else:
-        by_clock = (bootstrap_time_ms - int(epoch_ms)) * _REVISIONS_PER_MS
-        revision = by_clock if by_clock > store.revision else store.revision + max(by_clock, _FALLBACK_BUMP)
+        revision = store.revision + max(by_clock, _FALLBACK_BUMP)
     store.bump_revision_to(revision)
 
 

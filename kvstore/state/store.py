@@ -480,7 +480,6 @@ class Store(StoreMaintainer):
         self._budget.begin_slot()
         self._leases.clock.advance(slot, origin)
         self._stamps.begin_batch(origin)
-        self._executor.version = self._leases.version = version
         self._alarms.begin_batch(batch)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:

@@ -29,7 +29,7 @@ class Noop(_message.Message):
     def __init__(self) -> None: ...
 
 class Configuration(_message.Message):
-    __slots__ = ("epoch", "voters", "learners", "addresses", "unused", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
+    __slots__ = ("epoch", "voters", "learners", "addresses", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -48,7 +48,6 @@ class Configuration(_message.Message):
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    UNUSED_FIELD_NUMBER: _ClassVar[int]
     STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     PROMOTING_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
@@ -59,14 +58,13 @@ class Configuration(_message.Message):
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
     addresses: _containers.ScalarMap[int, str]
-    unused: int
     storage_ids: _containers.ScalarMap[int, bytes]
     promoting: _containers.RepeatedScalarFieldContainer[int]
     leaving: _containers.RepeatedScalarFieldContainer[int]
     removed: _containers.RepeatedScalarFieldContainer[int]
     version: int
     change_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., unused: _Optional[int] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Value(_message.Message):
     __slots__ = ("noop", "payload", "configuration")

@@ -46,7 +46,6 @@ CONFIGURATION = ClusterConfiguration(
     voters=(NodeId(1), NodeId(12)),
     learners=(NodeId(3),),
     addresses={NodeId(12): "b:2", NodeId(1): "a:1"},
-    unused=500,
 )
 
 
@@ -107,7 +106,7 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
             (
                 # The empty fields and "version" are fields of `ClusterConfiguration` that were left at their defaults.
                 b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"change_ids":[],"epoch":7,"learners":[3],"leaving":[],'
-                b'"promoting":[],"read_lease_ms":500,"removed":[],"storage_ids":{},"version":0,"voters":[1,12]}'
+                b'"promoting":[],"read_lease_ms":0,"removed":[],"storage_ids":{},"version":0,"voters":[1,12]}'
             ),
         ),
     ],

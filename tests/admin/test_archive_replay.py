@@ -18,19 +18,19 @@ def prepare():
         if lease != 2:
             run(store, PutRequest(key=b"leased%d" % lease, value=b"text", lease=lease))
     let_leases_become_due(store)
-    first = entry(Increment(key=b"n", deltas=[1, 2, 3]), session=session, sequence=1)
+    first = entry(Increment(key=b"n", deltas=[1]), session=session, sequence=1)
     return store, batch(
         first,
         first,  # a retry
-        entry(Increment(key=b"n", deltas=[LARGEST, 1, LARGEST, LARGEST, -7, LARGEST]), session=session, sequence=2),
-        entry(Increment(key=b"leased1", deltas=[1, 1])),
-        entry(Increment(key=b"", deltas=[1, 1])),
+        entry(Increment(key=b"n", deltas=[LARGEST]), session=session, sequence=2),
+        entry(Increment(key=b"leased1", deltas=[1])),
+        entry(Increment(key=b"", deltas=[1])),
         entry(UpdateLeases(renew=[3], expire=[1, 2, 3, 4, 5])),
         entry(PutBatch(keys=[b"a", b"b"], values=[b"1", b"2"]), session=session, sequence=3),
     )
 
 
-@pytest.mark.parametrize("count", range(1, 12))
+@pytest.mark.parametrize("count", range(1, 7))
 def test_every_revision_equals_the_history_of_the_whole_slot(count):
     (whole, commands), (cut, _) = prepare(), prepare()
     revision = cut.revision + count

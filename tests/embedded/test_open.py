@@ -206,16 +206,6 @@ def test_forked_child_keeps_and_supervises_the_node(data, start_user, gevent):
         os.kill(child, signal.SIGKILL)
 
 
-@pytest.mark.slow
-def test_kept_settings_that_no_longer_exist_are_ignored(data):
-    kvstore.open(data, timeout=WAIT_S).close()
-    kept = 'peer_client_cert_auth = true\ntls_max_version = "TLS1.2"\nwarning_apply_duration = "1s"\n'
-    (data / "settings.toml").write_text(kept)
-    with kvstore.open(data, max_txn_ops=5, timeout=WAIT_S) as store:
-        store.put("key", "value")
-    assert (data / "settings.toml").read_text() == "max_txn_ops = 5\n"
-
-
 def test_settings_are_kept_and_new_ones_replace_the_node(tmp_path, data):
     data = data / ("a, long name" * 10)  # the socket cannot be in this directory
     first = kvstore.open(data, max_txn_ops=4, watch_progress_interval=timedelta(seconds=1), timeout=WAIT_S)

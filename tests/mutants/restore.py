@@ -35,7 +35,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "bumps the revision by the same amount in every restore",
-        Edit(bump_revision_after_restore, "(bootstrap_time_ms - int(epoch_ms)) * _REVISIONS_PER_MS", "0"),
+        Edit(bump_revision_after_restore, "(bootstrap_time_ms - epoch_ms) * _REVISIONS_PER_MS", "0"),
         test="tests/state/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
     ),
     Mutant(

@@ -77,9 +77,4 @@ MUTANTS += (
         Edit(RetrySessions.__init__, "session.cached_bytes += size", "pass"),
         test="tests/state/test_retry_sessions.py::test_responses_from_before_a_restart_count_against_the_limit",
     ),
-    Mutant(
-        "ends a lease for a TTL that a batch of an earlier version granted",
-        Edit(LeaseTable.add, " and self.version >= ENDS_WITH_KEYS_VERSION", ""),
-        test="tests/state/test_leases.py::test_batch_of_an_earlier_version_grants_an_ordinary_lease",
-    ),
 )

@@ -5,9 +5,11 @@ Each `Edit(function, old, new)` patches source text. The named test must then fa
 
 from typing import Final
 
+from kvstore.peers.bootstrap.join import Joiner
 from kvstore.replica.membership.reconfiguration import Coordinator, _check_health, _check_support
 from kvstore.replica.requests.writes import Proposals
 from kvstore.state.apply import Executor
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIO: Final = "tests/sim/test_scenarios.py::test_entry_carries_the_rules_under_which_every_replica_applies_it"
@@ -27,12 +29,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps the old rules after the cluster version has risen",
-        Edit(Proposals.propose, _SLOT_VERSION, "0"),
+        Edit(Proposals.propose, _SLOT_VERSION, str(LATEST_CLUSTER_VERSION - 1)),
         test=f"{_UPGRADES}::test_up_back_and_up_again_under_writes",
     ),
     Mutant(
         "raises the cluster version above that of a running member",
-        Edit(_check_health, "target.version > version_in_use(current.version)", "False"),
+        Edit(_check_health, "target.version > current.version", "False"),
         test=f"{_UPGRADES}::test_up_back_and_up_again_under_writes",
     ),
     Mutant(
@@ -41,9 +43,9 @@ MUTANTS: Final = (
         test=f"{_UPGRADES}::test_member_that_was_stopped_for_a_rollback_keeps_the_version_down",
     ),
     Mutant(
-        "leaves the cluster at the version of an older build",
-        Edit(Coordinator._continue_changes, "version_in_use(current.version)", "current.version"),
-        test=f"{_UPGRADES}::test_data_of_an_older_build_needs_no_request_and_no_absent_member",
+        "joins a cluster whose log may hold the commands of a pre-release build",
+        Edit(Joiner.on_reply, "initial.version < FIRST_CLUSTER_VERSION", "False"),
+        test=f"{_UPGRADES}::test_no_node_joins_a_cluster_that_a_prerelease_build_founded",
     ),
     Mutant(
         "ignores the transaction limit in a log entry",

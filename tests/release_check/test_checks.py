@@ -32,7 +32,7 @@ def test_every_test_belongs_to_one_command() -> None:
     again = [job for job in jobs if ci.intersection(job.tests)]
     assert {(job.check, job.is_search) for job in again} == {("generated", True)}
 
-    packages = {path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")} - {"before_1_0"}
+    packages = {path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")}
     assert packages | {"client", "e2e", "releases"} <= {test.split("/")[1] for test in fast}
 
 

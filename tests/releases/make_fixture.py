@@ -1,9 +1,18 @@
-"""Saves a data directory, a backup and an archive of the installed release: `python -m tests.releases.make_fixture`.
+"""Saves each kind of data of the installed release: `python -m tests.releases.make_fixture`.
 
 Run it once for each minor release, and never replace the file of one that is out. An argument names another file to
-write, with which `.ci/test-versions` takes data from one Python to another.
+write, with which `.ci/test-versions` takes data from one Python to another. The file holds:
+
+    data         the directory of a node that was stopped
+    killed       the same directory as a crash leaves it, without a checkpoint since the cluster was founded
+    backup.db    a backup of that node
+    archive      an archive of that node
+    restored     a directory that was restored from the backup, and never started
+    imported     the same, from the result of `kv-admin import-etcd`
+    embedded     the directory of an embedded store
 """
 
+import shutil
 import sys
 import tarfile
 import tempfile
@@ -11,6 +20,7 @@ from pathlib import Path
 
 from kvclient import Client, Delete, Put
 
+import kvstore
 from kvstore.system.release import RELEASE
 from tests.e2e.clusters import kv_admin
 from tests.e2e.nodes import Node, unstarted_nodes
@@ -28,6 +38,19 @@ def start(node: Node) -> None:
     """Start a cluster of one node that keeps all history, however old."""
     node.start("--id=1", f"--peers=1={node.peer_address}", "--auto-compaction-retention=0")
     node.wait_voting()
+
+
+def unpack(fixture: Path, directory: Path) -> Path:
+    """Extract a file that this module wrote into `directory`, and return that directory."""
+    with tarfile.open(fixture) as tar:
+        for member in filter(tarfile.TarInfo.isfile, tar):  # `extractall` has no `filter` before Python 3.11.4
+            path = directory / member.name
+            if path.name == "reserve":  # 16 MiB of zeros, which a node creates again
+                continue
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            path.touch(mode=0o600)
+            path.write_bytes(tar.extractfile(member).read())
+    return directory
 
 
 def _write(node: Node, directory: Path) -> None:
@@ -54,7 +77,20 @@ def _write(node: Node, directory: Path) -> None:
         _write_under_odd_name(endpoint)
         kv_admin("archive", endpoint, directory / "archive", "--once", login)
         kv_admin("backup", endpoint, directory / "backup.db", login)
-        node.stop()  # while the client's session is open
+        kv_admin("import-etcd", endpoint, directory / "imported.db", login)
+        node.kill()  # while the client's session is open
+        shutil.copytree(node.directory, directory / "killed", ignore=shutil.ignore_patterns("reserve"))
+    start(node)
+    node.stop()
+    kv_admin("restore", directory / "backup.db", "--data-dir", directory / "restored")
+    kv_admin("restore", directory / "imported.db", "--data-dir", directory / "imported")
+
+
+def _write_embedded(directory: Path) -> None:
+    with kvstore.open(directory, max_txn_ops=200, timeout=WAIT_S) as client:
+        client.put("app/color", "blue")
+    for name in ("node.log", "embedded.toml"):  # they name paths of the machine that makes the file
+        (directory / name).write_text("")
 
 
 def _write_under_odd_name(endpoint: str) -> None:
@@ -76,9 +112,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name, unstarted_nodes(directory := Path(name), count=1) as nodes:
         start(nodes[1])
         _write(nodes[1], directory)
+        _write_embedded(directory / "embedded")
         with tarfile.open(target, "x:xz") as tar:
             tar.add(nodes[1].directory, "data", filter=_without_owner)
-            for each in ("backup.db", "archive"):
+            for each in ("killed", "backup.db", "archive", "restored", "imported", "embedded"):
                 tar.add(directory / each, each, filter=_without_owner)
 
 

@@ -2,11 +2,15 @@
 
 import json
 from pathlib import Path
-from subprocess import CalledProcessError
 
 import pytest
 from kvclient import Client, Compacted, PermissionDenied
 
+import kvstore
+from kvstore.admin.check import check_backup
+from kvstore.admin.quorum_loss import salvage
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
 from tests.e2e.clusters import kv_admin
 from tests.releases.make_fixture import LARGE_VALUE, LEASE_ID, LEASE_TTL_S, ODD_NAME, PASSWORD, start
 from tests.waiting import WAIT_S
@@ -25,15 +29,7 @@ HISTORY = [  # revision, key, value and author
 ]
 
 
-# Every file here. Those named `early` are from builds before 1.0.0. `early-version-N` has cluster version N, and the
-# others are from builds that checksummed a `repr` and let sqlite-utils word the schema:
-#   early-claims-3.11   Python 3.11 and sqlite-utils 3.38
-#   early-3.11          Python 3.11 and sqlite-utils 3.38
-#   early-3.13          Python 3.13 and sqlite-utils 4
 FIXTURES = sorted(Path(__file__).parent.glob("*.tar.xz"))
-# The archives of these cannot be replayed to their ends; see `kvstore.before_1_0.queue_steps`.
-WITH_QUEUE_STEPS = [path for path in FIXTURES if path.name.startswith(("early-3.", "early-version-11"))]
-WITHOUT_ODD_NAME = "early-version-6.tar.xz"
 
 
 def name_of(path):
@@ -71,35 +67,53 @@ def start_and_check(node, *, revision, has_odd_name=False):
     kv_admin("check", node.directory)
 
 
-def test_data_directory(fixture, files, node):
+def test_data_directory(files, node):
     (files / "data").rename(node.directory)
     assert json.loads(kv_admin("sql", node.directory, "select id from retry_sessions", "-o", "json"))
-    start_and_check(node, revision=9, has_odd_name=fixture.name != WITHOUT_ODD_NAME)
+    start_and_check(node, revision=9, has_odd_name=True)
 
 
-def test_backup(fixture, files, node):
-    kv_admin("restore", files / "backup.db", "--data-dir", node.directory, "--bump-revision=0")
-    start_and_check(node, revision=9, has_odd_name=fixture.name != WITHOUT_ODD_NAME)
+@pytest.mark.parametrize("keeps_state", [True, False], ids=["with its state", "from the first slot"])
+def test_directory_after_a_crash(files, node, keeps_state):
+    (files / "killed").rename(node.directory)
+    if not keeps_state:
+        kv_admin("rebuild", node.directory)
+    start_and_check(node, revision=9, has_odd_name=True)
 
 
-@pytest.mark.parametrize("fixture", WITH_QUEUE_STEPS, ids=name_of)
-def test_archive_with_queue_steps_is_refused_with_advice_that_works(files, node):
-    restore = ("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")
-    with pytest.raises(CalledProcessError) as refusal:
-        kv_admin(*restore)
-    assert "--to 10," in refusal.value.stderr
-    kv_admin(*restore, "--to=10")
+def test_replaying_the_whole_log_gives_the_stored_state_hash(files):
+    stored = (files / "data/state.db").rename(files / "stored.db")
+    Store(open_state(files / "data/state.db")).close()
+    salvage(files / "data", files / "replayed.db")
+    assert check_backup(files / "replayed.db").hash == check_backup(stored).hash
+
+
+@pytest.mark.parametrize("name", ["restored", "imported"])
+def test_directory_that_was_never_started(files, node, name):
+    (files / name).rename(node.directory)
+    (files / "password").write_text(PASSWORD)
+    kv_admin("reset-root-password", node.directory, "--password-file", files / "password")  # an import has none
     start(node)
-    with Client(node.client_address, user=ODD_NAME, password=PASSWORD, timeout=WAIT_S) as client:
-        assert client.get("app/count").value == b"42"
-        assert [change.author for change in client.history("signed")] == [ODD_NAME]
+    with Client(node.client_address, user="root", password=PASSWORD, timeout=WAIT_S) as client:
+        assert client.get("app/leased").lease == LEASE_ID
+        assert client.incr("app/count") == 43
+        assert client.get("app/count").mod_revision > 10**9
 
 
-@pytest.mark.parametrize("fixture", [path for path in FIXTURES if path not in WITH_QUEUE_STEPS], ids=name_of)
-def test_archive(fixture, files, node):
+def test_embedded_store(files):
+    with kvstore.open(files / "embedded", timeout=WAIT_S) as client:
+        assert client.get("app/color").value == b"blue"
+
+
+def test_backup(files, node):
+    kv_admin("restore", files / "backup.db", "--data-dir", node.directory, "--bump-revision=0")
+    start_and_check(node, revision=9, has_odd_name=True)
+
+
+def test_archive(files, node):
     kv_admin("spans", files / "archive", "--verify")
     kv_admin("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")
-    start_and_check(node, revision=9, has_odd_name=fixture.name != WITHOUT_ODD_NAME)
+    start_and_check(node, revision=9, has_odd_name=True)
 
 
 def test_archive_up_to_a_revision(files, node):

@@ -1,6 +1,6 @@
-"""Slots of an earlier cluster version give the state hashes that they gave then.
+"""Slots of release 1.0 give the state hashes that they gave then.
 
-The file has four runs of `tests.state.differential.commands.Generator` under the last build of version 11. Each slot
+The file has four runs of `tests.state.differential.commands.Generator` under that release. Each slot
 is its encoded value and the first digits of the hash after it. The odd runs have `SMALL_LIMITS`.
 """
 
@@ -16,8 +16,8 @@ from tests.state.differential.replicas import SMALL_LIMITS, Replica
 
 
 @pytest.mark.parametrize("run", range(4))
-def test_slots_of_version_11_give_the_same_hashes(run):
-    runs = json.loads(lzma.decompress(Path(__file__).with_name("version-11-slots.json.xz").read_bytes()))
+def test_slots_of_release_1_0_give_the_same_hashes(run):
+    runs = json.loads(lzma.decompress(Path(__file__).with_name("1.0-slots.json.xz").read_bytes()))
     replica = Replica(SMALL_LIMITS if run % 2 else StateLimits(), run)
     for slot, (value, state_hash) in enumerate(runs[run]):
         replica.apply(decode_value(bytes.fromhex(value)))

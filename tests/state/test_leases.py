@@ -274,12 +274,3 @@ def test_lease_for_a_ttl_lasts_while_it_has_a_key(store):
         assert store.leases.all() == [Lease(7, 60)]
     result = run(store, PutBatch(keys=[b"c", b"d"], values=[b"", b""], leases=[0, 7]))  # as if sent one by one
     assert (to_model_format(result.rejections[1]), store.leases.all()) == (LEASE_NOT_FOUND, [])
-
-
-def test_batch_of_an_earlier_version_grants_an_ordinary_lease():
-    stores = new_store(), new_store()
-    for store, request in zip(stores, (key_ttl(7), grant(7)), strict=True):
-        apply_batches(store, CommandBatch(entries=[entry(txn(success=[request, put(b"a", lease=7)]))], version=11))
-        run(store, delete(b"a"))
-        assert store.leases.all() == [Lease(7, 60)]
-    assert stores[0].state_hash == stores[1].state_hash

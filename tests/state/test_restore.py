@@ -52,16 +52,6 @@ def test_restores_of_any_earlier_backup_keep_rising_and_survive_lua_for_decades(
         assert float(f"{backups[-1]:.14g}") == backups[-1] or first_revision > 10**14
 
 
-def test_directory_that_an_earlier_build_restored_starts_where_its_peers_did():
-    connection = new_store()._connection
-    prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
-    connection.execute("DELETE FROM meta WHERE name = 'revision_epoch_ms'")
-    connection.commit()
-    store = Store(connection)
-    bump_revision_after_restore(connection, store, bootstrap_time_ms=NOW_MS)
-    assert store.revision == NOW_MS * 1000
-
-
 def test_revision_is_bumped_even_if_the_clock_is_behind():
     assert restore(0)[1].revision > 10**9
 

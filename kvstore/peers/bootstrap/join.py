@@ -25,8 +25,9 @@ from kvstore.peers.transport.codec import join_from_wire, join_to_wire, refusal_
 from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import MalformedMessage
 from kvstore.replica.membership.changes import ChangeOutcome, Join, Refusal, RefusalReason
+from kvstore.system import prerelease
 from kvstore.system.failpoints import failpoint
-from kvstore.system.versions import LATEST_CLUSTER_VERSION
+from kvstore.system.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -144,6 +145,12 @@ class Joiner:
         if reply.HasField("refusal"):
             self._on_refusal(refusal_from_wire(reply.refusal), configuration)
             return False
+        if initial.version < FIRST_CLUSTER_VERSION:
+            raise JoinFailed(
+                RefusalReason.VERSION,
+                f"a pre-release build founded the cluster at {self._current_seed}, so this release cannot be a member; "
+                f"remove this node from it, {prerelease.REMEDY}",
+            )
         identity = self._log.identity
         member = configuration.acceptor_id_of(identity.node_id)
         if member is None or configuration.storage_ids.get(member) != identity.storage_id:

@@ -215,7 +215,6 @@ def configuration_from_wire(wire: pb.Configuration) -> ClusterConfiguration:
         removed=tuple(map(AcceptorId, wire.removed)),
         version=wire.version,
         change_ids=tuple(wire.change_ids),
-        unused=wire.unused,
     )
 
 

@@ -31,7 +31,7 @@ from kvstore.paxos.types import (
     node_id_of,
 )
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.system.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 MEMBERS_MAX: Final = 32
 CHANGE_IDS_MAX: Final = 16  # a configuration keeps the ids of this many recent changes, to detect repeated requests
@@ -203,13 +203,7 @@ def reason_node_must_exit(configuration: ClusterConfiguration, acceptor_id: Acce
 
 
 def check_version(configuration: ClusterConfiguration, node_id: NodeId, version: int) -> str | None:
-    """Return an error message if a node that supports cluster versions up to `version` (0: unstated) is too old."""
-    if version < OLDEST_PEER_VERSION:
-        supported = f"version {version}" if version else "only an earlier version"
-        return (
-            f"node {node_id} supports {supported}, but this release needs version {OLDEST_PEER_VERSION} of its "
-            "peers; upgrade all nodes together, keeping their data directories"
-        )
+    """Return an error message if a node that supports cluster versions up to `version` is too old."""
     if version >= configuration.version:
         return None
     return (

@@ -53,7 +53,6 @@ from kvstore.replica.membership.changes import (
 )
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
-from kvstore.system.versions import version_in_use
 
 _REQUESTS_MAX: Final = 1024
 _EXPIRY_RETRIES: Final = 4  # the leader drops a request that is not repeated within this many retry intervals
@@ -260,7 +259,7 @@ class Coordinator:
             self._requests
             or current.leaving
             or any(member in current.storage_ids for member in current.promoting)
-            or current.version < self._version_without_request(current)
+            or (self._config.finalizes_upgrades and current.version < self._config.version)
             or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
 
@@ -310,8 +309,6 @@ class Coordinator:
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
         if all(_state(report).finalizes_upgrades for report in progress.reports.values()):
             changes.append(RaiseVersion(self._config.version))
-        # The commands of this version are in use whoever is absent, and recording that keeps older builds off the log.
-        changes.append(RaiseVersion(version_in_use(current.version)))
         # A member counts as live if it has answered a heartbeat sent within the last half of an election timeout.
         since = now - progress.election_timeout_s / 2
         for change in changes:
@@ -321,10 +318,6 @@ class Coordinator:
             if _check_health(current, target, progress, since=since) is None:
                 self._paxos.propose(target, now)
                 return
-
-    def _version_without_request(self, current: ClusterConfiguration) -> int:
-        """Return the highest cluster version that this node would propose by itself."""
-        return self._config.version if self._config.finalizes_upgrades else version_in_use(current.version)
 
     def _serve(
         self, request: _ReceivedRequest, current: ClusterConfiguration, progress: ClusterProgress, now: float
@@ -459,7 +452,7 @@ def _check_health(
             )
     if (refusal := _check_impairments(current, target, progress, live)) is not None:
         return refusal
-    if target.version > version_in_use(current.version):
+    if target.version > current.version:
         return _check_support(target, progress, live)
     return None
 

@@ -32,7 +32,6 @@ from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
-from kvstore.system.versions import version_in_use
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
@@ -352,7 +351,7 @@ class Proposals:
         self.stopwatch.stamp(origin, now)
         self._stamp_time(origin)
         # All leaders agree on a slot's configuration, so the rules change at one slot and never change back.
-        proposal.batch.version = version_in_use(ClusterConfiguration.of(self._paxos.proposal_configuration).version)
+        proposal.batch.version = ClusterConfiguration.of(self._paxos.proposal_configuration).version
         value = proposal.batch.SerializeToString()
         self.in_flight[self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)] = proposal
 

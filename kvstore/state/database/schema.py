@@ -135,7 +135,7 @@ def check_untrusted_schema(connection: sqlite3.Connection) -> None:
 
 
 def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
-    """Return the names by their SQL, without spaces and quotes, which differ between early builds' files."""
+    """Map the SQL of each table, index and view, without spaces and quotes, to its name."""
     rows = connection.execute("SELECT sql, name FROM sqlite_master WHERE sql NOT NULL")
     return {re.sub(r'[\s"\[\]]', "", str(sql)): name for sql, name in rows}
 

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from zlib import crc32
 
-from kvstore.before_1_0.checksums import early_checksums
 from kvstore.state.errors import StateCorrupt
 
 _ESCAPED_ASCII: Final = re.compile(r"[\x00-\x1f\x7f\\]")
@@ -54,7 +53,7 @@ class ChecksummedTable:
         for *columns, checksum in rows:
             row = tuple(columns)
             computed = table_row_checksum(row)
-            if computed != checksum and checksum not in early_checksums(*_checksum_input(row)):
+            if computed != checksum:
                 raise StateCorrupt(f"checksum mismatch in table {self.name}: stored {checksum!r}, computed {computed}")
             yield row
 
@@ -64,16 +63,11 @@ def table_row_checksum(row: tuple[Any, ...]) -> int:
 
     The input is `[A, B]C` in UTF-8, with each value as `_literal` writes it, but bytes as they are.
     """
-    text, tail = _checksum_input(row)
-    return crc32(tail, crc32(text.encode()))
-
-
-def _checksum_input(row: tuple[Any, ...]) -> tuple[str, bytes]:
     *others, last = row
     text = "[" + ", ".join(map(_literal, others)) + "]"
     if isinstance(last, bytes):
-        return text, last
-    return text + _literal(last), b""
+        return crc32(last, crc32(text.encode()))
+    return crc32((text + _literal(last)).encode())
 
 
 def _literal(value: object) -> str:

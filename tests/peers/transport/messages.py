@@ -77,7 +77,6 @@ def _configurations(draw: st.DrawFn) -> ClusterConfiguration:
         voters=tuple(sorted(members[:voters])),
         learners=tuple(members[voters:]),
         addresses=addresses,
-        unused=draw(st.integers(0, 2**32 - 1)),
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),  # learners that await promotion
         leaving=tuple(members[voters + 1 :: 2]),  # learners that were voters and are being removed

@@ -26,7 +26,6 @@ from kvstore.peers.transport.handshake import (
 )
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
 from kvstore.state.timeline import Run, TimelineTail
-from kvstore.system.versions import OLDEST_PEER_VERSION
 from tests.peers.transport.messages import ACCEPTOR_IDS, CONFIGURATIONS, HYPOTHESIS_SETTINGS
 from tests.peers.transport.peers import CLUSTER_ID, DIALER_ID, LISTENER_ID, STORAGE_IDS, make_handshake
 
@@ -41,7 +40,7 @@ CONTEXT = HandshakeContext(
 )
 
 MISMATCHES = [
-    ({"version": 7}, f"node 2 supports version 7, but this release needs version {OLDEST_PEER_VERSION}"),
+    ({"version": 2}, "node 2 supports version 2, but the cluster is at version 3"),
     ({"configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "but the cluster is at version 99"),
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),

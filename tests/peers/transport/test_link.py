@@ -24,7 +24,6 @@ from kvstore.peers.transport.codec import encode
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.link import BACKOFF_MAX_S, BACKOFF_MIN_S, backoff_s
 from kvstore.peers.transport.wire import EOF, FRAME_BYTES_MAX
-from kvstore.system.versions import OLDEST_PEER_VERSION
 from tests.net.tls.certificates import logged_reasons
 from tests.peers.transport.peers import (
     DIALER_ID,
@@ -151,8 +150,8 @@ async def test_dialer_rejects_wrong_node_id() -> None:
     assert [raw for raw in frames if raw is not EOF] == []
 
 
-@pytest.mark.parametrize(("version", "supported"), [(0, "only an earlier version"), (8, "version 8")])
-async def test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake(version: int, supported: str) -> None:
+@pytest.mark.parametrize("version", [0, 8])
+async def test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake(version: int) -> None:
     async def older_build(context: Any) -> None:
         await context.read()
         await context.write(handshake_accepted_reply(version=version))
@@ -162,9 +161,7 @@ async def test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake(vers
         dialer.send_numbered_messages(1)
         await until(lambda: dialer.rejections or dialer.events)
         assert (dialer.events, dialer.link.bytes_sent) == ([], 0)
-        assert dialer.rejections[0].startswith(
-            f"node 1 supports {supported}, but this release needs version {OLDEST_PEER_VERSION}"
-        )
+        assert dialer.rejections[0].startswith(f"node 1 supports version {version}, but the cluster is at version")
 
 
 async def _reply_with_garbage(context: Any) -> None:

@@ -14,11 +14,10 @@ from kvstore.replica.membership.changes import AddMember, ListMembers, RaiseVers
 from kvstore.sim import World
 from kvstore.sim.engine.machine import Machine
 from kvstore.state.apply import decode_batch
-from kvstore.system.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.sim.helpers import wait
 from tests.sim.membership import (
     add_node,
-    configuration_of,
     power_off,
     request_change,
     start_write,
@@ -35,8 +34,7 @@ NODES = (1, 2, 3)
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
     """Three nodes of the old release."""
-    monkeypatch.setattr("kvstore.system.versions.OLDEST_PEER_VERSION", OLD)
-    monkeypatch.setattr("kvstore.replica.membership.changes.OLDEST_PEER_VERSION", OLD)
+    monkeypatch.setattr("kvstore.peers.bootstrap.join.FIRST_CLUSTER_VERSION", OLD)
     monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=OLD))
     world = world_with_spares(start=False)
     for node in NODES:
@@ -150,11 +148,8 @@ def test_pending_upgrade_causes_no_work(world: World) -> None:
     assert not any(world.machines[node].replica.membership.has_work for node in NODES)
 
 
-def test_data_of_an_older_build_needs_no_request_and_no_absent_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=6))
-    world = world_with_spares(start=False)
-    world.machines[1].start()
-    world.machines[2].start()
-    write_for(world, 3.0)
-    assert [configuration_of(world.machines[node]).version for node in (1, 2)] == [OLDEST_PEER_VERSION] * 2
-    assert set(batch_versions(world).values()) == {OLDEST_PEER_VERSION}
+@pytest.mark.slow
+def test_no_node_joins_a_cluster_that_a_prerelease_build_founded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.peers.bootstrap.join.FIRST_CLUSTER_VERSION", NEW)
+    with pytest.raises(JoinFailed, match="import-etcd"):
+        add_node(world, 4)

@@ -16,7 +16,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos import messages as paxos
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord
-from kvstore.paxos.types import Ballot, Configuration, Noop, Payload, Slot, node_id_of
+from kvstore.paxos.types import Ballot, Configuration, Noop, Payload, Slot, Value, node_id_of
 from kvstore.replica.membership import changes
 from kvstore.replica.messages import Forward
 from kvstore.sim.events import Event
@@ -61,12 +61,8 @@ def describe(value: object) -> str:
     """Format a value with those of its fields that differ from their defaults."""
     match value:
         case Payload(data):
-            try:
-                batch = CommandBatch.FromString(data)
-            except DecodeError:  # tests of Paxos without the store propose arbitrary bytes
-                return repr(data)
-            origin = batch.origin
-            return f"batch {origin.acceptor_id}.{origin.incarnation}.{origin.batch_number} {describe(batch.entries)}"
+            batch = _try_decode(value)
+            return repr(data) if batch is None else f"{_name_batch(batch)} {describe(batch.entries)}"
         case Configuration():
             return f"configuration {value.epoch} ({label(value)})"
         case enum.Enum():
@@ -89,8 +85,9 @@ def describe(value: object) -> str:
 
 
 def label(value: object) -> str:
-    """Format a value briefly, or else like `describe`. In a configuration, + marks a member that does not vote."""
-    if (template := _LABELS.get(type(value))) is not None:
+    """Format a value in the notation of the tutorial, or like `describe` if that notation has no form for it."""
+    template = _LABELS.get(type(value))
+    if template is not None:
         assert is_dataclass(value)
         return template.format_map({field.name: label(getattr(value, field.name)) for field in fields(value)})
     match value:
@@ -98,27 +95,69 @@ def label(value: object) -> str:
             return "PreVoteReply: " + ("rejected" if value.has_live_leader else "granted")
         case paxos.Accepted(ballot, start, end):
             return f"Accepted {ballot} {format_slots(start, end)}"
-        case Configuration():
-            learners = (f"+{node_id_of(learner)}" for learner in value.learners)
-            return " ".join(["voters", *(str(node_id_of(voter)) for voter in value.voters), *learners])
-        case Payload(data):
-            return label(CommandBatch.FromString(data))
-        case CommandBatch():
-            return _join_labels(value.entries) or "clock tick"
-        case Entry():
-            return label(value.put) if value.HasField("put") else str(value.WhichOneof("command")).replace("_", " ")
-        case Put() | PutRequest():
-            return (b"put %s=%s" % (value.key, value.value)).decode(errors="backslashreplace")
-        case changes.Join():  # a node with an empty log asks to join, possibly under an existing member's id
-            return f"{'replace' if value.replace or value.was_member else 'admit'} node {value.node_id}"
-        case changes.ChangeOutcome():
-            return f"refused: {value.refusal.message}" if value.refusal else f"OK, {label(value.configuration)}"
+        case Configuration() | changes.Join() | changes.ChangeOutcome():
+            return _label_membership(value)
+        case Payload() | CommandBatch() | Entry() | Put() | PutRequest():
+            return _label_commands(value)
         case Ballot() | str():
             return str(value)
         case tuple():
             return _join_labels(value) or "nothing"
         case _:
             return describe(value)
+
+
+def distinct_labels(first: Value, second: Value) -> tuple[str, str]:
+    """Label two different values. If their labels are equal, add what tells the values apart."""
+    if label(first) != label(second):
+        return label(first), label(second)
+    return _label_with_identity(first), _label_with_identity(second)
+
+
+def _label_with_identity(value: Value) -> str:
+    batch = _try_decode(value) if isinstance(value, Payload) else None
+    return describe(value) if batch is None else f"{label(batch)} ({_name_batch(batch)})"
+
+
+def _label_membership(value: Configuration | changes.Join | changes.ChangeOutcome) -> str:
+    """Label a configuration, in which + marks a member that does not vote, or a step of a membership change."""
+    match value:
+        case Configuration():
+            voters = [str(node_id_of(voter)) for voter in value.voters]
+            learners = [f"+{node_id_of(learner)}" for learner in value.learners]
+            return " ".join(["voters", *voters, *learners])
+        case changes.Join():  # a node with an empty log asks to join, possibly under an existing member's id
+            verb = "replace" if value.replace or value.was_member else "admit"
+            return f"{verb} node {value.node_id}"
+        case changes.ChangeOutcome():
+            return f"refused: {value.refusal.message}" if value.refusal else f"OK, {label(value.configuration)}"
+
+
+def _label_commands(value: Payload | CommandBatch | Entry | Put | PutRequest) -> str:
+    match value:
+        case Payload():
+            batch = _try_decode(value)
+            return repr(value.data) if batch is None else label(batch)
+        case CommandBatch():
+            return _join_labels(value.entries) or "clock tick"
+        case Entry() if value.HasField("put"):
+            return label(value.put)
+        case Entry():
+            return str(value.WhichOneof("command")).replace("_", " ")
+        case Put() | PutRequest():
+            return (b"put %s=%s" % (value.key, value.value)).decode(errors="backslashreplace")
+
+
+def _try_decode(payload: Payload) -> CommandBatch | None:
+    try:
+        return CommandBatch.FromString(payload.data)
+    except DecodeError:  # tests of Paxos without the store propose arbitrary bytes
+        return None
+
+
+def _name_batch(batch: CommandBatch) -> str:
+    origin = batch.origin
+    return f"batch {origin.acceptor_id}.{origin.incarnation}.{origin.batch_number}"
 
 
 def format_slots(start: Slot, end: Slot) -> str:
@@ -134,7 +173,9 @@ def _fields_set(value: object) -> dict[str, object]:
     if isinstance(value, Message):
         return {field.name: content for field, content in value.ListFields()}
     assert is_dataclass(value)
-    return {field.name: content for field in fields(value) if (content := getattr(value, field.name)) != field.default}
+    return {
+        field.name: getattr(value, field.name) for field in fields(value) if getattr(value, field.name) != field.default
+    }
 
 
 def _format_fields(values: Mapping[str, object]) -> str:

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.effects import Role
-from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConfig
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -421,7 +421,7 @@ class World:
         try:
             yield
         except CheckFailed as failure:
-            raise self._violation(failure.invariant, failure.detail) from failure
+            raise self._violation(failure.invariant, failure.detail, failure.slot) from failure
         except InvariantViolation:
             raise
         except Exception as error:  # Any exception would be fatal in production.
@@ -432,10 +432,12 @@ class World:
         for machine in self.machines.values():
             machine.cancel_tasks()
 
-    def _violation(self, invariant: str, detail: str) -> InvariantViolation:
+    def _violation(self, invariant: str, detail: str, slot: Slot | None = None) -> InvariantViolation:
         with suppress(Exception):  # Do not mask the original failure.
             self.cancel_tasks()
-        return InvariantViolation(invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent)
+        return InvariantViolation(
+            invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent, slot=slot
+        )
 
 
 def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:

@@ -45,7 +45,7 @@ def test_tutorial_exercise_is_caught(description: str, command: str) -> None:
     with mutant.activate():
         result = CliRunner().invoke(kv_sim, command.split())
     assert result.exit_code == 1, result.output
-    assert "violates Value selection" in result.stdout.splitlines()[0]
+    assert "violates Value selection" in result.stdout
 
 
 def test_mutants_are_unique() -> None:

@@ -29,7 +29,7 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, 
 from kvstore.replica.messages import ReadIndex
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.membership import AcceptorLogChecker
-from kvstore.sim.event_text import describe
+from kvstore.sim.event_text import describe, distinct_labels, label
 from kvstore.sim.events import AnyMessage
 
 
@@ -115,6 +115,8 @@ class ConsensusChecker:
         self._reconfig_delay_slots = reconfig_delay_slots
         self._inflight_slots_max = inflight_slots_max
         self._nodes = {acceptor_id: _Node(acceptor_id) for acceptor_id in nodes}
+        self.checks_value_selection = True
+        """If False, a wrong proposal is reported only once it has made a second value chosen."""
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
         self._accepted_by: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
@@ -375,9 +377,10 @@ class ConsensusChecker:
         self._checks["Bounded resources"] += 1
         if slot >= node.decided_end + self._inflight_slots_max:
             self._fail("Bounded resources", f"{node} proposes in slot {slot} at decided_end {node.decided_end}")
-        self._check_value_selection(node, accept)
+        if self.checks_value_selection:
+            self._check_value_selection(node, accept)
+            self._check_lower_ballots(accept)
         self.proposals[slot, ballot] = value
-        self._check_lower_ballots(accept)
 
     def _check_value_selection(self, node: _Node, accept: Accept) -> None:
         """Check that a quorum of complete promises permits this slot and value.
@@ -406,11 +409,17 @@ class ConsensusChecker:
                 continue
             if slot >= start_slot and (highest is None or highest.value == value):
                 return
-        reported = "nothing" if highest is None else f"{_describe(highest.value)} at {highest.ballot}"
+        proposed = label(value)
+        if not _is_quorum(self.configuration_at(slot), (node.id, *promised_by)):
+            objection = f"only nodes {[node.id, *promised_by]} have promised"
+        elif slot < start_slot:
+            objection = f"phase 1 reported the slots below {start_slot} as decided"
+        else:
+            assert highest is not None
+            proposed, reported = distinct_labels(value, highest.value)
+            objection = f"phase 1 reported {reported} at {highest.ballot}"
         self._fail(
-            "Value selection",
-            f"{ballot} proposes {_describe(value)} in slot {slot}; its own promise and those of {promised_by} "
-            f"permit slots from {start_slot} and report {reported}",
+            "Value selection", f"slot {slot}: {node} proposes {proposed} at {ballot}, but {objection}", slot=slot
         )
 
     def _check_lower_ballots(self, accept: Accept) -> None:
@@ -430,11 +439,10 @@ class ConsensusChecker:
                 or (node.promised <= low and acceptor_id not in self.acceptor_log_checker.acceptors_with_lost_log)
             }
             if _is_quorum(self.configuration_at(slot), possible_voters):
-                self._fail(
-                    "Value selection",
-                    f"slot {slot}: {_describe(self.proposals[slot, low])} at {low} may yet be chosen, "
-                    f"and {high} proposes {_describe(self.proposals[slot, high])}",
-                )
+                values = {other: self.proposals[slot, other], ballot: accept.value}
+                older, newer = distinct_labels(values[low], values[high])
+                detail = f"slot {slot}: {older} at {low} may yet be chosen, and {high} proposes {newer}"
+                self._fail("Value selection", detail, slot=slot)
         ballots.append(ballot)
 
     def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
@@ -456,7 +464,8 @@ class ConsensusChecker:
         self._checks["Agreement"] += 1
         earlier = self.chosen.setdefault(slot, value)
         if earlier != value:
-            self._fail("Agreement", f"slot {slot}: both {_describe(earlier)} and {_describe(value)} are chosen")
+            first, second = distinct_labels(earlier, value)
+            self._fail("Agreement", f"slot {slot}: both {first} and {second} are chosen", slot=slot)
         self._advance_chosen_end()
 
     def _advance_chosen_end(self) -> None:

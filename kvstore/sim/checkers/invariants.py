@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Final, NoReturn
 
+from kvstore.paxos.types import Slot
 from kvstore.sim.event_text import format_event
 from kvstore.sim.events import Event
 
@@ -34,10 +35,11 @@ INVARIANTS: Final = {
 class CheckFailed(Exception):
     """Raised by a checker. The simulator adds the seed and recent events and raises `InvariantViolation`."""
 
-    def __init__(self, invariant: str, detail: str) -> None:
+    def __init__(self, invariant: str, detail: str, slot: Slot | None = None) -> None:
         super().__init__(f"{invariant}: {detail}")
         self.invariant = invariant
         self.detail = detail
+        self.slot = slot
 
 
 class InvariantViolation(Exception):
@@ -48,22 +50,31 @@ class InvariantViolation(Exception):
         seed: The seed that replays the run.
         at: Simulated time of the violation, in seconds.
         events: The events that preceded it.
+        slot: The slot in which two values conflict, or None for a violation of another kind.
     """
 
-    def __init__(self, invariant: str, detail: str, *, seed: int, at: float, events: Iterable[Event]) -> None:
+    def __init__(
+        self, invariant: str, detail: str, *, seed: int, at: float, events: Iterable[Event], slot: Slot | None = None
+    ) -> None:
         self.invariant = invariant
         self.detail = detail
+        self.slot = slot
         self.seed = seed
         self.at = at
         self.events = tuple(events)
         super().__init__(invariant, detail, seed)
 
-    def __str__(self) -> str:
-        trace = "\n".join(f"  {format_event(event)}" for event in self.events)
+    @property
+    def summary(self) -> str:
+        """The seed, the invariant and how it was violated, without the events."""
         return (
             f"seed {self.seed} violates {self.invariant} ({INVARIANTS[self.invariant]}) at {self.at:.6f} s:\n"
-            f"  {self.detail}\nThe last events:\n{trace}"
+            f"  {self.detail}"
         )
+
+    def __str__(self) -> str:
+        trace = "\n".join(f"  {format_event(event)}" for event in self.events)
+        return f"{self.summary}\nThe last events:\n{trace}"
 
 
 class InvariantTracker:
@@ -72,7 +83,7 @@ class InvariantTracker:
     def __init__(self) -> None:
         self.checks: dict[str, int] = dict.fromkeys(INVARIANTS, 0)
 
-    def fail(self, invariant: str, detail: str) -> NoReturn:
+    def fail(self, invariant: str, detail: str, *, slot: Slot | None = None) -> NoReturn:
         """Raise `CheckFailed`."""
         assert invariant in INVARIANTS, f"unknown invariant {invariant}"
-        raise CheckFailed(invariant, detail)
+        raise CheckFailed(invariant, detail, slot)

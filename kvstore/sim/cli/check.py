@@ -8,7 +8,7 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Final
@@ -18,9 +18,12 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Column, Table
 
+from kvstore.paxos.types import Slot
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation, Report, Simulation, SimulationConfig
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.cli import common
+from kvstore.sim.diagrams.recording import Recording
+from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS, trace_slot
 from kvstore.system.options import ListOption
 
 # Assertions run inside the code under test, where the simulator cannot count them.
@@ -65,6 +68,8 @@ class _Failure:
     at: float
     detail: str
     last_events: str
+    summary: str
+    slot: Slot | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +218,9 @@ def _run_job(job: _Job) -> tuple[Report | _Failure, float]:
     try:
         result: Report | _Failure = Simulation(job.seed, job.draw_config()).run()
     except InvariantViolation as violation:
-        result = _Failure(job, violation.invariant, violation.at, violation.detail, str(violation))
+        result = _Failure(
+            job, violation.invariant, violation.at, violation.detail, str(violation), violation.summary, violation.slot
+        )
     return result, time.process_time() - started_at
 
 
@@ -302,8 +309,26 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
     )
 
 
+def _print_slot_history(job: _Job, slot: Slot) -> None:
+    """Run a failed job again, and print what happened in `slot`. Recording every run would slow down the search."""
+    simulation = Simulation(job.seed, job.draw_config())
+    world = simulation.world
+    recording = Recording(world.machine_ids, world.consensus_checker.configuration_at)
+    world.trace.subscribe(recording.record)
+    with suppress(InvariantViolation):
+        simulation.run()
+    click.echo(f"What happened in slot {slot}:\n")
+    click.secho(TRACE_COLUMN_HEADINGS, bold=True)
+    for line in trace_slot(recording, slot):
+        click.echo(line)
+
+
 def _print_failure(failure: _Failure) -> None:
-    click.echo(failure.last_events)
+    if failure.slot is None:
+        click.echo(failure.last_events)
+    else:
+        _print_slot_history(failure.job, failure.slot)
+        click.echo(f"\n{failure.summary}")
     if failure.job.fault_ids is not None:
         click.echo(
             "\nThe failure occurs with these faults:" if failure.job.fault_ids else "\nThe failure needs no faults."

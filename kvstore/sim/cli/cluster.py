@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Transfer
-from kvstore.paxos.types import AcceptorId, Ballot
+from kvstore.paxos.types import AcceptorId, Ballot, Slot
 from kvstore.replica.requests.write_queue import Write
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
@@ -148,6 +148,35 @@ class ScriptedCluster:
         self.world.machines[node].run_on_replica(
             lambda replica, _now: replica.writes.submit_without_deduplication(entry)
         )
+
+    def recover_slots(self, count: int, *, own_value: str) -> None:
+        """Run until a new leader has decided the first `count` slots since `start_trace`.
+
+        A correct leader proposes in these slots by itself. One that has missed the votes in a slot believes it free,
+        and is given a put of `own_value` to propose, so that the trace shows the harm instead of a timeout.
+        """
+        self.wait_for("a new leader", lambda: self.world.leader() is not None)
+        for slot in range(self._setup_slots, self._setup_slots + count):
+            self._propose_if_free(Slot(slot), own_value)
+        self.wait_until_stable("the new leader to decide the open slots", lambda: self.has_decided(slots=count))
+
+    def _propose_if_free(self, slot: Slot, value: str) -> None:
+        world = self.world
+        checker = world.consensus_checker
+        leader = world.leader()
+        if leader is None:
+            return
+        ballot = world.machines[leader].status().ballot
+
+        def is_free() -> bool:
+            is_taken = slot in checker.decided or (slot, ballot) in checker.proposals
+            return world.leader() == leader and not is_taken
+
+        world.run_until(lambda: not is_free(), within_s=world.config.latency_s)
+        if is_free():
+            self.recording.add_note(f"Node {leader} believes that slot {slot} is free, and proposes its own value.")
+            self.propose(leader, "x", value)
+            self.wait_for(f"node {leader} to propose", lambda: not is_free())
 
     def _start_and_connect(self) -> None:
         self._in_setup = True

@@ -33,7 +33,7 @@ class LogRow:
 class RunResult:
     """The result of a script. The field names are the keys of the JSON output.
 
-    `invariant`, `detail` and `last_events` describe a violation and are empty if there was none.
+    `invariant`, `detail`, `summary` and `last_events` describe a violation and are empty if there was none.
     """
 
     seed: int
@@ -41,6 +41,7 @@ class RunResult:
     log: tuple[LogRow, ...]
     invariant: str
     detail: str
+    summary: str
     last_events: str
     messages: dict[str, int]
     dropped_messages: dict[str, int]
@@ -81,6 +82,7 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         log=tuple(_log_rows(cluster)),
         invariant=violation.invariant if violation else "",
         detail=violation.detail if violation else "",
+        summary=violation.summary if violation else "",
         last_events=str(violation) if violation else "",
         messages=dict(sorted(recording.sent_counts.items())),
         dropped_messages=dict(sorted(recording.drop_counts.items())),
@@ -209,7 +211,7 @@ def _print_result(result: RunResult, command: str, *, output: str, quiet: bool) 
     elif result.ok:
         _print_summary(result)
     else:
-        click.echo(f"{result.last_events}\n\nTo reproduce: {command}")
+        click.echo(f"{result.summary}\n\nTo reproduce: {command}")
 
 
 def _print_summary(result: RunResult) -> None:

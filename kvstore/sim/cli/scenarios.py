@@ -110,6 +110,8 @@ def _run_single_value(cluster: ScriptedCluster) -> None:
         cluster.campaign(node)
         cluster.wait_for(f"a quorum to promise node {node}", lambda: cluster.role(node) is Role.LEADER)
 
+    # The tutorial's exercises break value selection. Here every wrong proposal goes on to be chosen, which shows why.
+    cluster.world.consensus_checker.checks_value_selection = False
     cluster.start_without_leader()
     cluster.start_trace("Node 1 wants x=red and node 3 wants x=blue. They can reach only node 2.")
     cluster.partition("nodes 1 and 3 cannot reach each other", [(1, 3), (3, 1)])
@@ -123,7 +125,7 @@ def _run_single_value(cluster: ScriptedCluster) -> None:
     cluster.wait_for("a value to be chosen", lambda: bool(cluster.recording.chosen_ballots))
     cluster.world.crash(3)
     prepare(1, "Node 1 tries again. It still wants red, but must propose the value that phase 1 reports.")
-    cluster.wait_until_stable("nodes 1 and 2 to learn the value", lambda: cluster.has_decided(slots=1))
+    cluster.recover_slots(1, own_value="red")
 
 
 def _run_clean(cluster: ScriptedCluster) -> None:
@@ -167,7 +169,7 @@ def _run_leader_crash(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
     cluster.recording.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
-    cluster.wait_until_stable("a new leader to decide the slot", lambda: cluster.has_decided(slots=1))
+    cluster.recover_slots(1, own_value="new")
     _restart_and_catch_up(cluster, 1)
 
 
@@ -196,7 +198,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     world.restart(2)
     cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.machine_ids[:2]))
     cluster.campaign(1)
-    cluster.wait_until_stable("the slot to be decided", lambda: cluster.has_decided(slots=1))
+    cluster.recover_slots(1, own_value="new")
     _restart_and_catch_up(cluster, 3)
 
 
@@ -214,7 +216,7 @@ def _run_gap(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
     cluster.recording.add_note("Only the second slot reached a follower, so the log has a gap.")
-    cluster.wait_until_stable("a new leader to fill the gap", lambda: cluster.has_decided(slots=2))
+    cluster.recover_slots(2, own_value="new")
     _restart_and_catch_up(cluster, 1)
 
 

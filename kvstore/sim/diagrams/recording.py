@@ -16,7 +16,7 @@ from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Slot
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Slot, Value
 from kvstore.replica.messages import StateDigest
 from kvstore.sim import events
 from kvstore.sim.event_text import describe, format_slots, label
@@ -83,13 +83,14 @@ class MarkKind(enum.Enum):
 
 @dataclass(slots=True)
 class Mark:
-    """A state change at one node, or a scenario's explanatory note. `ballot` is set for role changes."""
+    """A state change at one node, or a scenario's explanatory note. Role changes have a `ballot`, votes a `slot`."""
 
     at: float
     node: Participant
     kind: MarkKind
     text: str
     ballot: Ballot | None = None
+    slot: Slot | None = None
 
 
 @dataclass(slots=True)
@@ -144,6 +145,19 @@ class TimelinePoint(NamedTuple):
     is_end: bool
 
 
+@dataclass(slots=True)
+class _Tally:
+    """The votes for one slot in one ballot.
+
+    Attributes:
+        last_shown_at: The time of the last line that shows a vote, not counting the votes after the quorum.
+    """
+
+    voters: set[AcceptorId] = field(default_factory=set)
+    has_quorum: bool = False
+    last_shown_at: float = 0.0
+
+
 class Recording:
     """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
 
@@ -177,7 +191,8 @@ class Recording:
         self._acceptors: dict[MachineId, AcceptorId] = {}
         self._in_flight: dict[int, Arrow] = {}
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
-        self._voters: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
+        self._tallies: dict[tuple[Slot, Ballot], _Tally] = {}
+        self._chosen_values: dict[Slot, Value] = {}
 
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
@@ -334,23 +349,36 @@ class Recording:
             case PromiseRecord(ballot):
                 cause = self._find_cause(node, lambda m: isinstance(m, Prepare) and m.ballot == ballot)
                 self._add_mark(node, MarkKind.PROMISED, f"promises {ballot}", cause)
-            case AcceptRecord(slot, ballot):
-                self._record_accept(node, slot, ballot)
+            case AcceptRecord(slot, ballot, value):
+                self._record_accept(node, slot, ballot, value)
             case LearnRecord(slot):
                 cause = self._find_cause(node, lambda m: isinstance(m, Decided) and slot in (e.slot for e in m.entries))
                 self._add_mark(node, MarkKind.COPIED_FROM_PEER, f"learns slot {slot}", cause)
 
-    def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot) -> None:
-        voters = self._voters.setdefault((slot, ballot), set())
-        voters.add(self._acceptors[node])
+    def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot, value: Value) -> None:
+        tally = self._tallies.setdefault((slot, ballot), _Tally())
+        tally.voters.add(self._acceptors[node])
+        had_quorum = tally.has_quorum
+        tally.has_quorum = is_quorum(self._configuration_at(slot), tally.voters)
+
+        cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
+        shown_at = self.now if cause is None or cause.ended_at is None else cause.ended_at
+        # A vote is shown on the line of its Accept, but disks can finish in another order than the Accepts arrived.
+        # If that would make the wrong vote appear to complete the quorum, this vote gets a line of its own.
+        if tally.has_quorum and shown_at <= tally.last_shown_at:
+            cause = None
+            shown_at = self.now
+        if not had_quorum:
+            tally.last_shown_at = max(tally.last_shown_at, shown_at)
+
         kind = MarkKind.ACCEPTED
         text = f"accepts slot {slot} at {ballot}"
-        if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
-            self.chosen_ballots[slot] = ballot
+        if tally.has_quorum and self._chosen_values.get(slot) != value:  # only a bug chooses a second value
+            self._chosen_values[slot] = value
+            self.chosen_ballots.setdefault(slot, ballot)
             kind = MarkKind.COMPLETED_QUORUM
             text = f"{text} (chosen)"
-        cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
-        self._add_mark(node, kind, text, cause)
+        self._add_mark(node, kind, text, cause, slot=slot)
 
     def _record_apply(self, node: MachineId, start: Slot, end: Slot) -> None:
         last = Slot(end - 1)
@@ -390,7 +418,8 @@ class Recording:
                 kind = MarkKind.FOLLOWER
                 text = f"follows node {event.leader}"
                 triggers = (Heartbeat, Accept)
-        self._add_mark(event.node, kind, text, self._find_cause(event.node, lambda m: isinstance(m, triggers)), ballot)
+        cause = self._find_cause(event.node, lambda m: isinstance(m, triggers))
+        self._add_mark(event.node, kind, text, cause, ballot=ballot)
         # A node reports its new role only after it has sent the first messages in that role. Draw the role first.
         for index in reversed(range(len(self.points) - 1)):
             sent, role = self.points[index : index + 2]
@@ -409,9 +438,16 @@ class Recording:
         return None
 
     def _add_mark(
-        self, node: int | str, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
+        self,
+        node: int | str,
+        kind: MarkKind,
+        text: str,
+        cause: Arrow | None = None,
+        *,
+        ballot: Ballot | None = None,
+        slot: Slot | None = None,
     ) -> None:
-        mark = Mark(self.now, str(node), kind, text, ballot)
+        mark = Mark(self.now, str(node), kind, text, ballot, slot)
         self._add_point(mark)
         self.marks.append(mark)
         if cause is not None:

@@ -1,9 +1,12 @@
 """Renders a recording as a text trace, with one line per message and its effects."""
 
+from dataclasses import replace
 from typing import Final
 
 import click
 
+from kvstore.paxos.messages import Accept, Promise
+from kvstore.paxos.types import Slot
 from kvstore.sim.diagrams.recording import (
     CAUSE_WINDOW_S,
     Arrow,
@@ -14,6 +17,7 @@ from kvstore.sim.diagrams.recording import (
     MessageKind,
     Recording,
 )
+from kvstore.sim.event_text import label
 
 _ROUTE_WIDTH: Final = 11  # characters
 _MESSAGE_WIDTH: Final = 45  # characters
@@ -64,6 +68,27 @@ class TextTrace:
             self.lines.append(click.unstyle(line))
             if self._echo:
                 click.echo(line)
+
+
+def trace_slot(recording: Recording, slot: Slot) -> list[str]:
+    """Return the uncolored lines of the proposals and votes in `slot`, and of the promises that report those votes."""
+    lines = []
+    shown_ballots = set()
+    for at, item in recording.timeline:
+        match item:
+            case Mark() if item.slot == slot:
+                lines.append(_format_item(at, item))
+            case Arrow(message=Accept() as accept) if accept.slot == slot:
+                votes = [mark for mark in item.effects if mark.slot == slot]
+                if votes or accept.ballot not in shown_ballots:
+                    lines.append(_format_item(at, replace(item, effects=votes)))
+                shown_ballots.add(accept.ballot)
+            case Arrow(message=Promise() as promise) if not item.drop_reason:
+                reported = tuple(entry for entry in promise.accepted if entry.slot == slot)
+                if reported:
+                    text = label(replace(promise, accepted=reported))
+                    lines.append(_format_item(at, replace(item, text=text)))
+    return [click.unstyle(line) for line in lines]
 
 
 def _format_item(at: float, item: Item) -> str:

@@ -120,8 +120,8 @@ def test_detects_ignored_promise_value(harness: CheckerHarness) -> None:
     harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
     harness.persist(NODE_1, AcceptRecord(SLOT_0, LOW_BALLOT, VALUE))
     harness.elect(HIGH_BALLOT, make_promise(HIGH_BALLOT, AcceptedEntry(SLOT_0, LOW_BALLOT, VALUE)))
-    # The failure message says that the promises permit slots from 0 and report an accepted batch.
-    with pytest.raises(CheckFailed, match=r"Value selection: .* from 0 and report batch"):
+    # The two values have the same commands, so the message must name their batches.
+    with pytest.raises(CheckFailed, match=r"Value selection: .* proposes .*batch 1.0.0.* reported .*batch 0.0.0"):
         harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, OTHER_VALUE, decided_end=SLOT_0))
     harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
 

@@ -4,6 +4,9 @@ In `run_write_rounds`, each proposer submits one write per round, for its client
 are unrelated to the round number in a ballot.
 """
 
+import re
+from collections import Counter
+
 import pytest
 
 from kvstore.sim import FaultKind
@@ -93,6 +96,17 @@ def test_only_majority_decides_during_partition(seed: int) -> None:
     assert "→ bob      OK" in during
     assert "1 applies" not in during, "node 1 is in the minority"
     assert "→ alice    OK" in after
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_vote_that_is_marked_as_choosing_completes_the_quorum_in_the_printed_order(nodes: int) -> None:
+    trace = "\n".join(run_write_rounds(rounds=20, seed=1, nodes=nodes).result.trace)
+    votes: Counter[str] = Counter()
+    for proposal, mark in re.findall(r"accepts (slot \d+ at [\d.]+)( \(chosen\))?", trace):
+        votes[proposal] += 1
+        assert bool(mark) == (votes[proposal] == nodes // 2 + 1), proposal
+    assert len(votes) > 20
 
 
 def test_single_proposer_uses_one_slot_per_round() -> None:

@@ -7,7 +7,7 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
 from typing import Final, Protocol, TypeVar
 
@@ -179,10 +179,18 @@ class Service:
 
     Args:
         request_timeout_s: The server-side timeout. It is extended while the node applies a slow write.
+        leader_guard: Encloses each wait for a read index, and may end it early, as `fail_if_leaderless` does.
     """
 
-    def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        *,
+        request_timeout_s: float = REQUEST_TIMEOUT_S,
+        leader_guard: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
         self._backend = backend
+        self._leader_guard = leader_guard
         self._deadlines = Deadlines(request_timeout_s, lambda: backend.store_maintainer.phase is Phase.IN_SLOT)
         self._with_deadline = self._deadlines.wait
         self.pacer = ReadPacer()
@@ -267,12 +275,17 @@ class Service:
                 raise
 
     async def _catch_up(self, context: Context) -> None:
-        """Wait for a read index on behalf of a request that has had no effect so far, as the errors tell its client."""
-        await self._check_leader_and_cluster_id(context)
-        try:
-            await self._with_deadline(self._backend.wait_for_read_index(), context)
-        except TimedOut:
-            raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
+        """Wait for a read index before a request has had any effect. A timeout tells the client that it can retry."""
+        with self._leader_guard():
+            await self._check_leader_and_cluster_id(context)
+            try:
+                await self._with_deadline(self._backend.wait_for_read_index(), context)
+            except TimedOut:
+                raise self._not_proposed_error() from None
+
+    def _not_proposed_error(self) -> NoLeader | NotProposed:
+        """Return the error for a request that ran out of time before it was proposed, and so is safe to retry."""
+        return NoLeader() if self._backend.status().leader is None else NotProposed()
 
     def may_read_stale(self, context: Context) -> bool:
         """Return whether a serializable read may skip `wait_for_read_index`.
@@ -290,7 +303,7 @@ class Service:
         Raises:
             ApiError: At the call's deadline, or if the caller no longer satisfies the method's policy.
         """
-        with self._deadlines.limit(context):
+        with self._leader_guard(), self._deadlines.limit(context):
             await self._backend.wait_for_read_index()
         self._check_policy(context)
 

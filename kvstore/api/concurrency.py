@@ -58,7 +58,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
 from kvstore.api.pipeline import random_lease_id
-from kvstore.api.request import Request
+from kvstore.api.request import DirectRequest, MeasuredWrite
 from kvstore.api.watch import WatchService
 from kvstore.callers import UNMETERED, Account, Group, Reservation, drop_tracebacks, write_units
 from kvstore.state.auth import INTERNAL_PRINCIPAL
@@ -219,7 +219,7 @@ class WaitQueues(Service):
         put = _queue_put(name, lease, value)
         account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
-        ticket = await self._kv.enter_window(account, [Request(request, context.audit_denial)])
+        ticket = await self._kv.enter_window(account, [MeasuredWrite(DirectRequest(request, context))])
         enqueue = account.spawn(self._enqueue(name, request, context.principal))
 
         def leave_window(task: asyncio.Task[_QueueEntry]) -> None:

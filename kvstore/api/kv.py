@@ -2,12 +2,13 @@
 
 from collections.abc import AsyncIterator, Sequence
 from functools import lru_cache, partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
+    PutRequest,
     RangeRequest,
     RangeResponse,
     RangeStreamResponse,
@@ -20,7 +21,7 @@ from kvstore.api.backend import Backend, HeaderFields
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
-from kvstore.api.request import Gets, Request
+from kvstore.api.request import Gets, Outcome, Request
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.put_batch import merge_puts
 
@@ -43,17 +44,20 @@ class KvService(Pipeline):
         """Read like `range`, but return a large response as byte strings that concatenate to its encoding."""
         return cast("RangeResponse | list[bytes]", await self._call(self.read, request, context))
 
-    async def range_group(self, requests: Sequence[Request], context: Context) -> None:
-        """Answer ranges. Those of one key, with no option but the limit that Kubernetes sends, are read as gets."""
-        gets: list[Request] = []
-        others: list[Request] = []
+    async def range_group(self, requests: Sequence[Request[RangeRequest]], context: Context) -> None:
+        """Answer ranges. A range that sets only a key, and perhaps a limit as Kubernetes does, is read as a get."""
+        gets = []
+        others = []
         for request in requests:
             message = request.message
-            key = request.message.key
+            key = message.key
             has_only_key = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)  # which is faster than listing fields
-            is_get = key and (has_only_key or len(message.ListFields()) == 1 + bool(message.limit))
-            (gets if is_get else others).append(request)
-        await self.read([_MergedGets(gets, self._backend), *others] if gets else others, context)
+            is_plain = has_only_key or len(message.ListFields()) == (2 if message.limit else 1)
+            if key and is_plain:
+                gets.append(request)
+            else:
+                others.append(request)
+        await self.read(others, context, _MergedGets(gets, self._backend) if gets else None)
 
     async def range_stream(
         self, requests: AsyncIterator[RangeRequest], context: Context
@@ -76,7 +80,7 @@ class KvService(Pipeline):
         if request.count_only:
             yield RangeStreamResponse(range_response=await self.range(request, context))
             return
-        read_page = partial(self._call, self.read, request, context, page_bytes=_STREAM_PAGE_BYTES)
+        read_page = partial(self._read_page, request, _STREAM_PAGE_BYTES, context)
         page = await read_page()
         # Unlike in a Range response, a page's `count` covers only the keys in that page.
         revision = page.header.revision
@@ -102,26 +106,17 @@ class KvService(Pipeline):
         del page
         yield response
 
-    async def put_group(self, requests: Sequence[Request], context: Context) -> None:
-        """Answer puts, which share one entry of the log if they are plain."""
+    async def put_group(self, requests: Sequence[Request[PutRequest]], context: Context) -> None:
+        """Answer puts. They share one entry of the log, unless one of them needs its key's previous state."""
         entry = merge_puts([request.message for request in requests])
-        await self.write(requests if entry is None else [_MergedPuts(requests, entry)], context)
+        if entry is None:
+            await self.write(requests, context)
+        else:
+            await self.write([_MergedPuts(requests, entry)], context)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction."""
-        return cast("TxnResponse", await self._call(self.txn_group, request, context))
-
-    async def txn_group(self, requests: Sequence[Request], context: Context) -> None:
-        """Answer transactions. Those in which no branch can write are reads, which only their validation reveals."""
-        valid = await self._validate(requests, context)
-        writes = [request for request in valid if request.footprint and not request.footprint.is_read_only]
-        if not writes:
-            await self.read(valid, context)
-            return
-        for request in valid:
-            if request.footprint and request.footprint.is_read_only and not request.leave_group():
-                await self.read([request], context)
-        await self.write(writes, context)
+        return cast("TxnResponse", await self._call(self.read_or_write, request, context))
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
@@ -131,30 +126,46 @@ class KvService(Pipeline):
         return self._fill_header(response)  # the term may have changed meanwhile
 
 
-class _MergedPuts(Request):
-    def __init__(self, puts: Sequence[Request], entry: Entry) -> None:
-        self.entry = entry
+class _MergedPuts(Request[PutBatch]):
+    """Puts that go through the pipeline as one put batch."""
+
+    def __init__(self, puts: Sequence[Request[PutRequest]], entry: Entry) -> None:
+        self._entry = entry
         self.message = entry.put_batch
         self._puts = puts
         self.count = len(puts)
         self.size_bytes = sum([put.size_bytes for put in puts])
 
-    def split(self) -> Sequence[Request]:
+    def answer(self, outcome: Outcome) -> None:
+        for put in self._puts:
+            put.answer(outcome)
+
+    def audit(self, denial: str) -> None:
+        for put in self._puts:
+            put.audit(denial)
+
+    def to_entry(self) -> Entry:
+        return self._entry
+
+    def split(self) -> Sequence[Any]:
         return self._puts
 
 
 @lru_cache(maxsize=1)
 def _encode_empty_range(fields: HeaderFields, revision: int) -> bytes:
-    header = (response := RangeResponse()).header
+    response = RangeResponse()
+    header = response.header
     header.cluster_id, header.member_id, header.raft_term = fields
     header.revision = revision
     return response.SerializeToString()
 
 
 class _MergedGets(Gets):
+    """Ranges of single keys, whose responses are joined from parts that are already encoded."""
+
     as_records = True
 
-    def __init__(self, gets: list[Request], backend: Backend) -> None:
+    def __init__(self, gets: list[Request[RangeRequest]], backend: Backend) -> None:
         self.keys = [get.message.key for get in gets]
         self._gets = gets
         self._backend = backend
@@ -162,9 +173,11 @@ class _MergedGets(Gets):
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
         empty = _encode_empty_range(self._backend.header_fields(), self._backend.store.revision)
         for get, value in zip(self._gets, values, strict=False):
-            get.answer(b"".join((empty, value[0], _COUNT_OF_ONE)) if value[0] else empty)
-        del self.keys[: len(values)], self._gets[: len(values)]
+            record = value[0]
+            get.answer(b"".join((empty, record, _COUNT_OF_ONE)) if record else empty)
+        del self.keys[: len(values)]
+        del self._gets[: len(values)]
 
-    def pop(self, index: int) -> Request:
+    def pop(self, index: int) -> Request[RangeRequest]:
         del self.keys[index]
         return self._gets.pop(index)

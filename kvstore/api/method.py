@@ -124,7 +124,7 @@ A response is a message, its encoding, or a list of the parts of its encoding. A
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
 
-GroupHandler = Callable[[Sequence[Request], Context], Coroutine[Any, Any, None]]
+GroupHandler = Callable[[Sequence[Request[Any]], Context], Coroutine[Any, Any, None]]
 """Answers requests that have equal contexts. A raised `ApiError` applies to those that are unanswered."""
 
 

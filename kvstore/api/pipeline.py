@@ -1,27 +1,30 @@
 """The one routine for writes and the one for reads (One way in).
 
-A unary call, a group of them, JSON and the session stream all decode their requests and come here with a list. Each
-step answers the requests that it refuses and passes on the rest, so each has its own outcome. An `ApiError` that is
-raised is about the node, and applies to all that are unanswered.
+Every transport decodes its requests and passes them here as a list. Each step answers the requests that it refuses
+and passes on the rest, as one of the types in `kvstore.api.request`. If a step raises `ApiError`, the node itself has
+a problem, and the error applies to all requests that are still unanswered.
+
+A step empties the queue that it is given. Otherwise the queue would keep a request's memory after it has been answered,
+when no connection is charged for it any more.
 """
 
 import asyncio
 import secrets
 from collections import deque
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
+from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError, CannotApply, NoLeader, NotProposed, write_rejection_to_error
+from kvstore.api.errors import ApiError, CannotApply, write_rejection_to_error
 from kvstore.api.method import Context, GroupHandler
 from kvstore.api.pacing import result_if_cheap, run_in_slices
-from kvstore.api.request import Gets, Request
+from kvstore.api.request import DirectRequest, Gets, MeasuredWrite, Request, RequestT, ValidRead, ValidWrite
 from kvstore.callers import WINDOW_UNITS, Account, Ticket, drop_tracebacks, write_units
 from kvstore.state.auth import AccessDenied, PermissionDenied
 from kvstore.state.errors import LimitExceeded, RequestRejected, RequestTooLarge
@@ -34,9 +37,8 @@ from kvstore.state.limits import (
     TXN_TOTAL_OPERATIONS_MAX,
 )
 from kvstore.state.put_batch import split_result
-from kvstore.state.results import Rejection
+from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish, with_cost
-from kvstore.state.retry_sessions import result_query
 from kvstore.state.validation import check_cluster_version, check_command, check_range, check_txn
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
@@ -46,7 +48,11 @@ _SMALL_READ_UNITS: Final = 8  # the write window does not count a write's reads 
 _WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
 _KEYS_PER_WORK_UNIT: Final = 2
 _GETS_PER_STEP: Final = 256
-_ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
+
+_ValidT = TypeVar("_ValidT")
+
+Replicate = Callable[[Sequence[MeasuredWrite[RequestT]], Context], Awaitable[None]]
+"""The last steps of writes: waits for `Pipeline.enter_window`, proposes them, and sees that they get answered."""
 
 
 class Pipeline(Service):
@@ -54,183 +60,239 @@ class Pipeline(Service):
 
     _version = 0  # the cluster version when a transaction last asked for it
 
-    async def write(self, requests: Sequence[Request], context: Context) -> None:
-        """Check and replicate puts, deletes, transactions, and all other commands that a client can put in the log."""
+    async def write(
+        self, requests: Sequence[RequestT], context: Context, replicate: Replicate[RequestT] | None = None
+    ) -> None:
+        """Check and replicate puts, deletes, transactions, and all other commands that a client can put in the log.
+
+        Args:
+            replicate: Lets a session stream propose writes under its client's sequence numbers. By default, the node
+                proposes them in its own retry session and waits for their results.
+        """
         # Bound and validate: the number of operations, then each operation, then the size. This looks at no data.
-        valid = await self._validate(requests, context)
+        valid = await _validate(requests, self._check_write, context)
+        await self._write_valid(valid, replicate or self._replicate, context)
+
+    async def _write_valid(
+        self, valid: deque[ValidWrite[RequestT]], replicate: Replicate[RequestT], context: Context
+    ) -> None:
         # Authorize: permissions for the keys and leases. The node catches up with the leader before it denies.
-        permitted = deque(await self._authorize_writes(valid, context))
-        # Measure: what they would read and return, which has a limit. Expensive writes go on a few at a time.
-        while permitted and (writes := await self._measure(permitted, context)):
-            with self._write_deadline(context):
-                # Wait for room: a place in the caller's write window, and memory for the responses.
-                ticket = await self._wait_for_room(writes, context)
-                # Execute: every replica checks permissions and limits again, and the quota, as it applies the log.
-                await self._replicate(writes, ticket, context)
+        permitted = await self._authorize_writes(valid, context)
+        while permitted:
+            # Measure: how much the writes would read and return. Expensive writes go on a few at a time.
+            measured = await self._measure(permitted, context)
+            if measured:
+                # Wait for room and execute. Every replica checks permissions and limits again, and also the quota.
+                await replicate(measured, context)
 
-    async def read(self, requests: Sequence[Request], context: Context) -> None:
-        """Check and answer gets, ranges and read-only transactions, from the local state."""
+    async def read(self, requests: Sequence[Request[Message]], context: Context, gets: Gets | None = None) -> None:
+        """Check and answer ranges, read-only transactions and `gets`, from the local state."""
         # Bound and validate, as for a write, but without a limit on the size.
-        valid = await self._validate(requests, context, as_reads=True)
-        # Catch up with the leader, unless a read is serializable and the local state permits it.
-        waiting = []
-        for request in valid:
-            may_be_stale = request.is_serializable and self.may_read_stale(context)
-            if request.has_read_index or (may_be_stale and self._may_read(request, context)):
-                await self._execute_read(request, context)
-            else:
-                waiting.append(request)
-        if waiting and await self._catch_up_for(waiting, context):
-            # Authorize, wait for room and execute. Permissions come from the very state that is read.
-            for request in waiting:
-                request.has_read_index = True
-                if isinstance(request, Gets):
-                    await self._execute_gets(request, context)
-                else:
-                    await self._execute_read(request, context)
+        valid = await _validate(requests, self._check_read, context)
+        await self._read_valid(valid, context, gets)
 
-    async def write_one(self, message: Any, context: Context) -> Any:
+    async def _read_valid(self, valid: deque[ValidRead], context: Context, gets: Gets | None = None) -> None:
+        # Catch up with the leader, unless a read is serializable and the local state permits it.
+        waiting = await self._execute_serializable_reads(valid, context)
+        if not waiting and gets is None:
+            return
+        try:
+            await self.wait_for_read_index(context)
+        except ApiError as error:
+            self._abandon_reads(waiting, gets, context, error)
+            return
+        except asyncio.CancelledError:
+            self._abandon_reads(waiting, gets, context)
+            raise
+        # Authorize, wait for room and execute. Permissions come from the same state that is read.
+        if gets is not None:
+            await self._execute_gets(gets, context)
+        while waiting:
+            await self._execute_read(waiting.popleft(), context)
+
+    async def read_or_write(self, txns: Sequence[Request[rpc.TxnRequest]], context: Context) -> None:
+        """Check and answer transactions. Validation shows which of them cannot write, and those bypass the log."""
+        valid = await _validate(txns, self._check_read_or_write, context)
+        reads, writes = _separate_reads_from_writes(valid)
+        if not writes:
+            await self._read_valid(reads, context)
+            return
+        while reads:
+            await self._read_alone(reads.popleft(), context)
+        await self._write_valid(writes, self._replicate, context)
+
+    async def write_one(self, message: Message, context: Context) -> Any:
         """Write one command, and return its response or raise its error."""
         return await self._call(self.write, message, context)
 
-    async def _call(self, routine: GroupHandler, message: Any, context: Context, page_bytes: int = 0) -> Any:
-        request = Request(message, context.audit_denial, page_bytes)
+    async def _call(self, routine: GroupHandler, message: Message, context: Context) -> Any:
+        request = DirectRequest(message, context)
         await routine([request], context)
         return request.take_response()
 
-    # Bound and validate
+    async def _read_page(self, message: rpc.RangeRequest, page_bytes: int, context: Context) -> Any:
+        """Return a `RangeResponse` with about the first `page_bytes` of a range, or raise the range's error."""
+        request = DirectRequest(message, context)
+        valid = await _validate([request], partial(self._check_read, page_bytes=page_bytes), context)
+        await self._read_valid(valid, context)
+        return request.take_response()
 
-    async def _validate(
-        self, requests: Sequence[Request], context: Context, *, as_reads: bool = False
-    ) -> list[Request]:
-        valid = []
-        for request in requests:
-            if request.message is None:  # `Gets` are valid by construction
-                valid.append(request)
-                continue
-            try:
-                if request.footprint is None:  # otherwise it was validated to find out whether it reads or writes
-                    self._check_message(request)
-                if as_reads and request.footprint and not request.footprint.is_read_only:
-                    raise _ReadWouldWrite
-                if not as_reads and request.size_bytes > self._backend.limits.request_bytes_max:
-                    self._check_size(request)
-                valid.append(request)
-            except RequestRejected as error:
-                if type(request.message) is PutBatch:
-                    valid += await self._validate(request.split(), context)
-                else:
-                    _refuse(request, error)
-            if context.account.is_slice_over():
-                await asyncio.sleep(0)
-        return valid
+    async def _read_alone(self, read: ValidRead, context: Context) -> None:
+        """Answer a read, in a task of its own if it would hold up others."""
+        steps = partial(self._read_valid, deque([read]))
+        if read.request.holds_up_others:
+            read.request.continue_alone(steps)
+        else:
+            await steps(context)
 
-    def _check_message(self, request: Request) -> None:
-        """Raise `RequestRejected` if a request is invalid, and otherwise note what it reads."""
+    def _write_alone(self, write: ValidWrite[RequestT]) -> None:
+        """Move a write that holds up others to its own task. A session's writes never move, to keep their order."""
+        write.request.continue_alone(partial(self._write_valid, deque([write]), self._replicate))
+
+    # Bound and validate. Each check raises `RequestRejected` if the request is invalid.
+
+    def _check_write(self, request: RequestT) -> ValidWrite[RequestT]:
         message = request.message
         if type(message) is rpc.TxnRequest:
-            # A retry gets the loosest limit, because its first attempt may have gone through another node.
-            limit = TXN_TOTAL_OPERATIONS_MAX if request.may_be_retry else self._backend.limits.txn_operations_max
-            txn = check_txn(message, self._backend.store.limits, operations_max=limit)
-            if self._version < LATEST_CLUSTER_VERSION:  # it never goes down, so the newest need not be asked for again
-                self._version = self._backend.cluster_version()
-                check_cluster_version(txn, self._version)
-            request.footprint = Footprint(txn)
-            request.read_keys = request.footprint.read_keys
-            request.is_serializable = request.footprint.is_serializable
-        elif type(message) is rpc.RangeRequest:
-            check_range(message)
-            request.is_serializable = message.serializable
+            footprint = self._check_txn(message, may_be_retry=request.may_be_retry)
+            write = ValidWrite(request, footprint, footprint.read_keys)
         else:
-            request.read_keys = check_command(message)
+            read_keys = check_command(message)
+            write = ValidWrite(request, message, read_keys)
+        self._check_size(request)
+        return write
 
-    def _check_size(self, request: Request) -> None:
-        """Enforce `--max-request-bytes`. As in etcd, that comes after validation, and exempts what bypasses the log."""
-        bypasses_log = request.entry is None and request.footprint and request.footprint.is_read_only
-        limit = max(self._backend.limits.request_bytes_max, REQUEST_BYTES_MAX if request.may_be_retry else 0)
-        if not bypasses_log and request.message.ByteSize() > limit:
+    def _check_read(self, request: Request[Message], page_bytes: int = 0) -> ValidRead:
+        message = request.message
+        if type(message) is rpc.RangeRequest:
+            check_range(message)
+            return ValidRead(request, message, message.serializable, page_bytes)
+        assert type(message) is rpc.TxnRequest
+        footprint = self._check_txn(message)
+        if not footprint.is_read_only:
+            raise _ReadWouldWrite
+        return ValidRead(request, footprint, footprint.is_serializable)
+
+    def _check_read_or_write(self, request: Request[rpc.TxnRequest]) -> ValidRead | ValidWrite[Request[Message]]:
+        footprint = self._check_txn(request.message)
+        if footprint.is_read_only:
+            return ValidRead(request, footprint, footprint.is_serializable)
+        self._check_size(request)
+        return ValidWrite(request, footprint, footprint.read_keys)
+
+    def _check_txn(self, message: rpc.TxnRequest, *, may_be_retry: bool = False) -> Footprint:
+        # A retry gets the loosest limit, because its first attempt may have gone through another node.
+        limit = TXN_TOTAL_OPERATIONS_MAX if may_be_retry else self._backend.limits.txn_operations_max
+        txn = check_txn(message, self._backend.store.limits, operations_max=limit)
+        if self._version < LATEST_CLUSTER_VERSION:  # it never goes down, so the newest need not be asked for again
+            self._version = self._backend.cluster_version()
+            check_cluster_version(txn, self._version)
+        return Footprint(txn)
+
+    def _check_size(self, write: Request[Message]) -> None:
+        """Enforce `--max-request-bytes`. As in etcd, this is the last check of a write, and reads are exempt."""
+        limit = self._backend.limits.request_bytes_max
+        if write.size_bytes <= limit:
+            return
+        if write.may_be_retry:
+            limit = max(limit, REQUEST_BYTES_MAX)
+        if write.message.ByteSize() > limit:
             raise RequestTooLarge
 
     # Authorize
 
-    async def _authorize_writes(self, requests: list[Request], context: Context) -> list[Request]:
+    async def _authorize_writes(
+        self, writes: deque[ValidWrite[RequestT]], context: Context
+    ) -> deque[ValidWrite[RequestT]]:
+        """Answer the writes that are denied, and return the others."""
         if not self._backend.store.auth.is_enabled:
-            return requests
-        denials = await self._find_denials(requests, context)
+            return writes
+        denials = await self._find_denials(writes, context)
         if not any(denials.values()):
-            return list(denials)
+            return deque(denials)
         try:
             await self._catch_up(context)  # the permission may be new
         except BaseException:
-            for request, denial in denials.items():
+            for write, denial in denials.items():
                 if denial:
-                    request.audit(denial().message)  # or a client could avoid the record by hanging up
+                    write.request.audit(denial().message)  # or a client could avoid the record by hanging up
             raise
-        permitted = []
-        for request, denial in (await self._find_denials(list(denials), context)).items():
-            if denial and not request.may_be_retry:
-                request.answer(denial())
-                continue
-            if denial and request.entry:
-                request.entry = result_query(request.entry)
-                request.read_keys = ()
-            permitted.append(request)
+        denials = await self._find_denials(deque(denials), context)
+        permitted: deque[ValidWrite[RequestT]] = deque()
+        for write, denial in denials.items():
+            if denial is None:
+                permitted.append(write)
+            elif write.request.may_be_retry:  # its first attempt may have been permitted, which only the log can tell
+                write.request.withhold_command()
+                permitted.append(ValidWrite(write.request, write.command, read_keys=()))
+            else:
+                write.request.answer(denial())
         return permitted
 
     async def _find_denials(
-        self, requests: Sequence[Request], context: Context
-    ) -> dict[Request, type[AccessDenied] | None]:
-        """Return the verdict of the local state on each request that stays in the list, in order."""
+        self, writes: deque[ValidWrite[RequestT]], context: Context
+    ) -> dict[ValidWrite[RequestT], type[AccessDenied] | None]:
+        """Map each write, in order, to the error with which the local state denies it, or to None.
+
+        Unless a quick check permits it, a put batch is split, and a write that holds up others moves to its own task.
+        """
         store = self._backend.store
-        denials: dict[Request, type[AccessDenied] | None] = {}
-        for request in requests:
-            subject = request.footprint or request.message
-            if store.auth.permits(context.principal, subject):
-                denials[request] = None
-            elif type(subject) is PutBatch:
-                denials |= await self._find_denials(request.split(), context)
-            elif not request.leave_group():
+        denials: dict[ValidWrite[RequestT], type[AccessDenied] | None] = {}
+        while writes:
+            write = writes.popleft()
+            if store.auth.permits(context.principal, write.command):
+                denials[write] = None
+            elif type(write.command) is PutBatch:
+                puts = deque(ValidWrite(put, put.message, read_keys=()) for put in write.request.split())
+                denials |= await self._find_denials(puts, context)
+            elif write.request.holds_up_others:
+                self._write_alone(write)
+            else:
                 try:
-                    await run_in_slices(store.authorize_in_steps(context.principal, subject), context.account)
-                    denials[request] = None
+                    await run_in_slices(store.authorize_in_steps(context.principal, write.command), context.account)
+                    denials[write] = None
                 except AccessDenied as error:
-                    denials[request] = type(error)
+                    denials[write] = type(error)
             if context.account.is_slice_over():
                 await asyncio.sleep(0)
         return denials
 
     # Measure
 
-    async def _measure(self, requests: deque[Request], context: Context) -> list[Request]:
+    async def _measure(self, writes: deque[ValidWrite[RequestT]], context: Context) -> list[MeasuredWrite[RequestT]]:
         """Take writes until their reads add up to `PART_UNITS`, and return those that are not too expensive."""
-        writes = []
+        measured = []
         total_units = 0
-        while requests and total_units < PART_UNITS:
-            request = requests.popleft()
-            units = write_units(0, self._value_bytes(request.read_keys)) if request.read_keys else 0
-            if request.read_keys is None or units > _SMALL_READ_UNITS:
-                if request.leave_group():
-                    continue
+        while writes and total_units < PART_UNITS:
+            write = writes.popleft()
+            units = write_units(0, self._value_bytes(write.read_keys)) if write.read_keys else 0
+            if write.read_keys is not None and units <= _SMALL_READ_UNITS:
+                measured.append(MeasuredWrite(write.request, write.read_keys))
+                continue
+            if write.request.holds_up_others:
+                self._write_alone(write)
+                continue
+            if write.read_keys is None:
                 try:
-                    request.read_units = units or await self._dry_run(request, context)
+                    units = await self._dry_run(write, context)
                 except LimitExceeded as error:
-                    _refuse(request, error)
+                    _refuse(write.request, error)
                     continue
-                total_units += request.read_units
-            request.footprint = None  # it can be many times larger than the message
-            writes.append(request)
-        return writes
+            measured.append(MeasuredWrite(write.request, write.read_keys or (), units))
+            total_units += units
+        return measured
 
-    async def _dry_run(self, request: Request, context: Context) -> int:
+    async def _dry_run(self, write: ValidWrite[RequestT], context: Context) -> int:
         """Return the units of a write's operations, scans and reads, or raise `LimitExceeded`.
 
         The state machine enforces the same limits, but only while executing the write, which holds up later writes.
         """
         if context.account.is_slice_over():
             await asyncio.sleep(0)
-        start = partial(self._dry_run_in_steps, request, context)
         store = self._backend.store
-        if (units := result_if_cheap(start())) is not None:
+        start = partial(self._dry_run_in_steps, write.command, context)
+        units = result_if_cheap(start())
+        if units is not None:
             return units
         try:
             measured_at = store.applied_end
@@ -242,31 +304,23 @@ class Pipeline(Service):
                     raise
             return await self.pacer.run(start, context.account)
         except RequestRejected as error:
-            if isinstance(error, LimitExceeded) and not request.may_be_retry:
+            if isinstance(error, LimitExceeded) and not write.request.may_be_retry:
                 raise
             return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)  # the state machine decides, at an unknown cost
 
-    def _dry_run_in_steps(self, request: Request, context: Context) -> Resumable[int]:
+    def _dry_run_in_steps(self, command: Message | Footprint, context: Context) -> Resumable[int]:
+        assert isinstance(command, (Footprint, rpc.DeleteRangeRequest)), "no other write can read a range of keys"
         store = self._backend.store
-        # Access may have been revoked while it waited for its turn, and a dry run's duration reveals its comparisons.
-        store.auth.check(context.principal, request.footprint or request.message)
-        steps = store.dry_run_in_steps(request.footprint.txn if request.footprint else request.message)
+        # Access may have been revoked while the write waited, and a dry run's duration reveals how its compares went.
+        store.auth.check(context.principal, command)
+        steps = store.dry_run_in_steps(command.txn if isinstance(command, Footprint) else command)
         work, (operations, keys, read_bytes) = yield from with_cost(steps)
-        return write_units(operations + max(work, keys // _KEYS_PER_WORK_UNIT) // _WORK_PER_WRITE, read_bytes)
+        scan_work = max(work, keys // _KEYS_PER_WORK_UNIT)
+        return write_units(operations + scan_work // _WORK_PER_WRITE, read_bytes)
 
     # Wait for room
 
-    def _write_deadline(self, context: Context) -> AbstractContextManager[None]:
-        return self._deadlines.limit(context)
-
-    async def _wait_for_room(self, writes: Sequence[Request], context: Context) -> Ticket:
-        """Enter the write window. If that is interrupted, tell the client that a retry is safe."""
-        try:
-            return await self.enter_window(context.account, writes)
-        except asyncio.CancelledError:
-            raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
-
-    async def enter_window(self, account: Account, writes: Sequence[Request]) -> Ticket:
+    async def enter_window(self, account: Account, writes: Sequence[MeasuredWrite[RequestT]]) -> Ticket:
         """Wait for a place in the write window and for the memory of the responses, and reserve both.
 
         Once a write is in the log, its response will be built whether or not there is room for it.
@@ -278,43 +332,42 @@ class Pipeline(Service):
             raise CannotApply(self._backend.cannot_apply)
         count = size_bytes = read_units = 0
         for write in writes:
-            count += write.count
-            size_bytes += write.size_bytes
+            count += write.request.count
+            size_bytes += write.request.size_bytes
             read_units += write.read_units
         request_units = write_units(count, size_bytes)
         window = account.scheduler.writes
         units = request_units + read_units
         ticket = window.try_enter(account, units)
-        if ticket is not None and not read_units and not account.scheduler.is_under_pressure:
+        may_lack_memory = read_units or account.scheduler.is_under_pressure
+        if ticket is not None and not may_lack_memory:
             return ticket
         while True:
-            ticket = ticket or window.try_enter(account, units) or await window.wait(account, units)
+            if ticket is None:
+                ticket = await window.wait(account, units)
             # The values may have grown while the writes were waiting.
             value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
             response_bytes = max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
-            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # serving them frees as much as it takes
+            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # the requests free as much memory as that
                 return ticket
-            can_respond = (
-                account.can_build_large_response if response_bytes > SMALL_COMMAND_BYTES else account.can_build_response
-            )
+            is_large = response_bytes > SMALL_COMMAND_BYTES
+            can_respond = account.can_build_large_response if is_large else account.can_build_response
             if can_respond():
                 ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
                 return ticket
             window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
-            ticket = None
             await account.wait_until(can_respond)
+            ticket = window.try_enter(account, units)
 
     def _value_bytes(self, keys: Sequence[bytes]) -> int:
         return sum(map(self._backend.store.key_index.value_length, keys))
 
     # Execute writes
 
-    def _entry(self, write: Request, context: Context) -> Entry:
-        message = write.message
-        entry = write.entry
-        if entry is None:
-            entry = Entry()
-            getattr(entry, _ENTRY_FIELDS[message.DESCRIPTOR]).CopyFrom(message)  # the constructor copies three times
+    def log_entry(self, write: MeasuredWrite[RequestT], context: Context) -> Entry:
+        """Return the entry to propose for a write, with the fields that the node sets and the client must not."""
+        message = write.request.message
+        entry = write.request.to_entry()
         entry.principal = context.principal  # overwrites any identity that the client claims
         if type(message) is rpc.TxnRequest:  # all replicas enforce this node's `--max-txn-ops`
             limit = self._backend.limits.txn_operations_max
@@ -323,19 +376,28 @@ class Pipeline(Service):
             entry.lease_grant.ID = random_lease_id()
         return entry
 
-    async def _replicate(self, writes: Sequence[Request], ticket: Ticket, context: Context) -> None:
-        """Propose writes in the node's own retry session, and answer them once they are applied."""
-        leave_window = partial(context.account.scheduler.writes.leave, ticket, is_applied=False)
-        try:
-            results = await self._backend.write_all([self._entry(write, context) for write in writes])
-        except BaseException:
-            self._backend.after_abandoned_writes(leave_window)  # they may be in the log all the same
-            raise
-        leave_window(is_applied=True)
+    async def _replicate(self, writes: Sequence[MeasuredWrite[RequestT]], context: Context) -> None:
+        """Wait for room, propose writes in the node's own retry session, and answer them once they are applied."""
+        with self._deadlines.limit(context):
+            try:
+                ticket = await self.enter_window(context.account, writes)
+            except asyncio.CancelledError:
+                raise self._not_proposed_error() from None
+            leave_window = partial(context.account.scheduler.writes.leave, ticket)
+            try:
+                results = await self._backend.write_all([self.log_entry(write, context) for write in writes])
+            except BaseException:
+                # The writes may be in the log all the same, so they keep their place for now.
+                self._backend.after_abandoned_writes(partial(leave_window, is_applied=False))
+                raise
+            leave_window(is_applied=True)
+            self._answer_writes(writes, results)
+
+    def _answer_writes(self, writes: Sequence[MeasuredWrite[RequestT]], results: Sequence[Result]) -> None:
         fields = self._backend.header_fields()
         for write, result in zip(writes, results, strict=True):
-            responses: list[Any] = split_result(result, write.count)
-            for request, response in zip(write.split(), responses, strict=True):
+            responses: list[Any] = split_result(result, write.request.count)
+            for request, response in zip(write.request.split(), responses, strict=True):
                 if type(response) is Rejection:
                     request.answer(write_rejection_to_error(response))
                 else:
@@ -345,60 +407,73 @@ class Pipeline(Service):
 
     # Execute reads
 
-    def _may_read(self, request: Request, context: Context) -> bool:
-        return self._backend.store.auth.may_read(context.principal, request.footprint or request.message)
+    async def _execute_serializable_reads(self, reads: deque[ValidRead], context: Context) -> deque[ValidRead]:
+        """Answer the reads that need no read index, and return the others. A denial needs one: access may be new."""
+        waiting: deque[ValidRead] = deque()
+        while reads:
+            read = reads.popleft()
+            may_be_stale = read.is_serializable and self.may_read_stale(context)
+            if may_be_stale and self._may_read(read, context):
+                await self._execute_read(read, context)
+            else:
+                waiting.append(read)
+        return waiting
 
-    async def _catch_up_for(self, requests: list[Request], context: Context) -> bool:
-        """Wait for one read index and return True, or answer the reads with the reason that there is none."""
-        try:
-            await self.wait_for_read_index(context)
-        except (ApiError, asyncio.CancelledError) as error:
-            for request in (single for each in requests for single in each.split()):
-                if not (isinstance(error, AccessDenied) or self._may_read(request, context)):
-                    request.audit(PermissionDenied.message)  # or a client could avoid the record by hanging up
-                if isinstance(error, ApiError):
-                    _refuse(request, error)
-            if isinstance(error, asyncio.CancelledError):
-                raise
-            return False
-        return True
+    def _may_read(self, read: ValidRead, context: Context) -> bool:
+        return self._backend.store.auth.may_read(context.principal, read.query)
 
-    async def _execute_read(self, request: Request, context: Context) -> None:
-        """Answer a range or a read-only transaction."""
-        start = partial(self._execute_read_in_steps, request, context)
+    def _abandon_reads(
+        self, reads: Sequence[ValidRead], gets: Gets | None, context: Context, error: ApiError | None = None
+    ) -> None:
+        """End reads that got no read index: audit the forbidden ones, and answer all with `error`, if there is one."""
+        if gets is not None:
+            reads = [*map(self._check_read, gets.pop_all()), *reads]
+        is_answer_audited = isinstance(error, AccessDenied)
+        for read in reads:
+            if not is_answer_audited and not self._may_read(read, context):
+                read.request.audit(PermissionDenied.message)  # or a client could avoid the record by hanging up
+            if error is not None:
+                _refuse(read.request, error)
+
+    async def _execute_read(self, read: ValidRead, context: Context) -> None:
+        """Answer a range or a read-only transaction from the local state as it is now."""
         account = context.account
-        response = None
-        may_take_long = request.footprint or request.message.range_end
-        if (may_take_long or account.scheduler.is_under_pressure) and request.leave_group():
+        is_single_key = type(read.query) is rpc.RangeRequest and not read.query.range_end
+        may_wait = not is_single_key or account.scheduler.is_under_pressure
+        if may_wait and read.request.holds_up_others:
+            read.request.continue_alone(partial(self._execute_read, read))
             return
+        start = partial(self._execute_read_in_steps, read, context)
         try:
-            while response is None:
+            while True:
                 if account.is_slice_over():
                     await asyncio.sleep(0)
-                if may_take_long or account.scheduler.is_under_pressure:
-                    response = await self.pacer.run(start, account)  # which may abandon the read and start it again
+                if is_single_key and not account.scheduler.is_under_pressure:
+                    response = finish(start())
                 else:
-                    response = finish(start())  # one key needs no pacing
-                if response is None:
-                    if context.wait_for_buffer:
-                        await context.wait_for_buffer()
-                    await account.wait_until(account.can_build_response)
+                    response = await self.pacer.run(start, account)  # which may abandon the read and start it again
+                if response is not None:
+                    break
+                if context.wait_for_buffer:
+                    await context.wait_for_buffer()
+                await account.wait_until(account.can_build_response)
         except RequestRejected as error:
-            _refuse(request, error)
+            _refuse(read.request, error)
         else:
-            request.answer(response)
+            read.request.answer(response)
 
-    def _execute_read_in_steps(self, request: Request, context: Context) -> Resumable[Any]:
+    def _execute_read_in_steps(self, read: ValidRead, context: Context) -> Resumable[Message | list[bytes] | None]:
         """Return the response, perhaps in encoded parts, or None if there is no room for it."""
         store = self._backend.store
-        store.auth.check(context.principal, request.footprint or request.message)
+        store.auth.check(context.principal, read.query)
         if not context.can_build_response():
             return None
-        if request.footprint:
-            return self._fill_header((yield from store.read_txn_in_steps(request.footprint)))
-        if request.page_bytes:
-            return (yield from store.range_page_in_steps(request.message, request.page_bytes))
-        parts, response = yield from store.encoded_range_in_steps(request.message)
+        if isinstance(read.query, Footprint):
+            txn_response = yield from store.read_txn_in_steps(read.query)
+            return self._fill_header(txn_response)
+        if read.page_bytes:
+            return (yield from store.range_page_in_steps(read.query, read.page_bytes))
+        parts, response = yield from store.encoded_range_in_steps(read.query)
         self._fill_header(response)
         return [*parts, response.SerializeToString()] if parts else response
 
@@ -406,7 +481,8 @@ class Pipeline(Service):
         """Answer gets, a few small values or one large value at a time."""
         store = self._backend.store
         account = context.account
-        while keys := gets.keys[:_GETS_PER_STEP]:
+        while gets.keys:
+            keys = gets.keys[:_GETS_PER_STEP]
             if context.wait_for_buffer:
                 await context.wait_for_buffer()
             if account.scheduler.is_under_pressure and not account.can_build_large_response():
@@ -427,7 +503,39 @@ class _ReadWouldWrite(RequestRejected):
     message = "kvstore: a read must not write"
 
 
-def _refuse(request: Request, error: ApiError) -> None:
+async def _validate(
+    requests: Sequence[RequestT], check: Callable[[RequestT], _ValidT], context: Context
+) -> deque[_ValidT]:
+    """Answer the requests that `check` rejects, and return its results for the others."""
+    valid: deque[_ValidT] = deque()
+    for request in requests:
+        try:
+            valid.append(check(request))
+        except RequestRejected as error:
+            if type(request.message) is PutBatch:  # some of its puts may be valid
+                valid += await _validate(request.split(), check, context)
+            else:
+                _refuse(request, error)
+        if context.account.is_slice_over():
+            await asyncio.sleep(0)
+    return valid
+
+
+def _separate_reads_from_writes(
+    txns: deque[ValidRead | ValidWrite[RequestT]],
+) -> tuple[deque[ValidRead], deque[ValidWrite[RequestT]]]:
+    reads: deque[ValidRead] = deque()
+    writes: deque[ValidWrite[RequestT]] = deque()
+    while txns:
+        txn = txns.popleft()
+        if isinstance(txn, ValidWrite):
+            writes.append(txn)
+        else:
+            reads.append(txn)
+    return reads, writes
+
+
+def _refuse(request: Request[Message], error: ApiError) -> None:
     drop_tracebacks(error)  # their frames refer to the request, which may keep the error
     request.answer(error)
 

@@ -63,7 +63,7 @@ def all_methods(
         _method("KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
         _method("KV/Put", Policy.USER, kv.put, kv.put_group),
         _method("KV/DeleteRange", Policy.USER, kv.delete_range, kv.write),
-        _method("KV/Txn", Policy.USER, kv.txn, kv.txn_group),
+        _method("KV/Txn", Policy.USER, kv.txn, kv.read_or_write),
         _method("KV/RangeStream", Policy.USER, kv.range_stream),
         _method("KV/Compact", Policy.ROOT, kv.compact),
         _method("Watch/Watch", Policy.USER, watches.watch, ends_without_leader=True),

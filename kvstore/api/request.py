@@ -1,85 +1,186 @@
-"""A read or a write on its way through `kvstore.api.pipeline`."""
+"""The types of a read or a write on its way through `kvstore.api.pipeline`.
 
-from collections.abc import Callable, Sequence
-from typing import Any
+A transport decodes a `Request`. A step of the pipeline that learns something about it returns a new type, which the
+later steps require:
 
+    Request -> ValidWrite -> MeasuredWrite
+    Request -> ValidRead
+
+`Gets` are valid from the start.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
+
+from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.api.errors import ApiError
 from kvstore.state.footprint import Footprint
 
+if TYPE_CHECKING:
+    from kvstore.api.method import Context
 
-class Request:
-    """A decoded request, which gets exactly one outcome.
+_ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 
-    This class keeps the outcome for a handler to return. Groups and sessions have subclasses that encode and send it.
+MessageT_co = TypeVar("MessageT_co", bound=Message, covariant=True)
+
+Outcome = Message | bytes | list[bytes] | ApiError
+"""A response, its encoding, the encoded parts of a large range, or an error."""
+
+RemainingSteps = Callable[["Context"], Awaitable[None]]
+"""Takes one request through the rest of the pipeline."""
+
+
+class Request(ABC, Generic[MessageT_co]):
+    """A decoded request that has not been checked. Each transport has a subclass, which knows how to answer.
 
     Attributes:
-        size_bytes: At least the size of the message's encoding.
-        count: The client requests that it stands for, which are several in a put batch.
-        entry: The log entry of a write, if the way in already has one that contains the message.
-        may_be_retry: Whether an earlier attempt may be in the log. It must then get the result of that attempt.
-        has_read_index: Whether the node has caught up with the leader since a read arrived.
-        page_bytes: If not 0, a range returns only about this many bytes.
-        footprint: That of a transaction, from its validation until it has been measured.
-        read_keys: The keys whose values a write reads, or None if only a dry run can tell. Validation sets it.
-        read_units: What its scans and reads count towards the write window, once it has been measured.
+        size_bytes: An upper bound on the size of the encoded message. A read may leave it at 0.
+        count: The number of client requests that this one stands for. Only a put batch has more than one.
+        may_be_retry: Whether an earlier attempt may be in the log. If so, the request must get that attempt's result.
     """
 
-    message: Any = None
+    __slots__ = ()
+
+    message: MessageT_co
     size_bytes = 0
     count = 1
-    entry: Entry | None = None
-    may_be_retry = is_serializable = has_read_index = False
-    page_bytes = 0
-    footprint: Footprint | None = None
-    read_keys: Sequence[bytes] | None = ()
-    read_units = 0
+    may_be_retry = False
 
-    def __init__(self, message: Any, audit: Callable[[str], None], page_bytes: int = 0) -> None:
-        self.message = message
-        self.size_bytes = message.ByteSize()
-        self.page_bytes = page_bytes
-        self._audit = audit
-        self._outcomes: list[Any] = []
+    @abstractmethod
+    def answer(self, outcome: Outcome) -> None:
+        """Deliver the request's only outcome. The transport writes a denial to the audit log."""
 
-    def answer(self, outcome: Any) -> None:
-        """Take an `ApiError`, a response, or the encoded parts of a large range. Whoever sends a denial audits it."""
-        self._outcomes.append(outcome)
-
-    def take_response(self) -> Any:
-        """Return the response, or raise the error."""
-        if isinstance(self._outcomes[0], ApiError):
-            raise self._outcomes.pop()  # keeping it would close a reference cycle through its traceback
-        return self._outcomes.pop()
-
+    @abstractmethod
     def audit(self, denial: str) -> None:
-        """Record a denial, which may never become the answer."""
-        self._audit(denial)
+        """Write a denial to the audit log without answering the request."""
 
-    def split(self) -> "Sequence[Request]":
-        """Return the single requests that replace a put batch or gets, because their outcomes differ."""
+    def to_entry(self) -> Entry:
+        """Return a log entry that contains the message of a write."""
+        entry = Entry()
+        command = getattr(entry, _ENTRY_FIELDS[self.message.DESCRIPTOR])
+        command.CopyFrom(self.message)  # passing the message to `Entry()` would copy it three times
+        return entry
+
+    def split(self) -> Sequence[Self]:
+        """Replace a put batch with its puts, so that each can have its own outcome. Other requests stay whole."""
         return (self,)
 
-    def leave_group(self) -> bool:
-        """Start again alone, so as not to hold up the others. Return False if it is alone, or must keep its order."""
+    def withhold_command(self) -> None:
+        """Make `to_entry` only ask for the result of the earlier attempt. Requires `may_be_retry`."""
+        raise NotImplementedError
+
+    @property
+    def holds_up_others(self) -> bool:
+        """Whether unrelated requests share this request's task, and would have to wait while it takes a slow step."""
         return False
 
+    def continue_alone(self, steps: RemainingSteps) -> None:
+        """Run `steps` in a new task, which takes over the duty to answer. Requires `holds_up_others`."""
+        raise NotImplementedError
 
-class Gets(Request):
-    """Linearizable reads of single, non-empty `keys`, which are too cheap for an object each."""
+
+RequestT = TypeVar("RequestT", bound=Request[Message])
+
+
+class Gets(ABC):
+    """Linearizable reads of single keys, which are too cheap to be worth a `Request` each.
+
+    Attributes:
+        keys: The keys that have not been answered yet. None of them is empty.
+        as_records: Whether `answer_first` expects each value as an encoded item of `RangeResponse.kvs`.
+    """
 
     keys: list[bytes]
-    as_records = False  # whether it wants each value as an encoded item of `RangeResponse.kvs`
+    as_records = False
 
+    @abstractmethod
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
         """Answer and remove as many keys as there are `values`, which come from `StoreReader.get`."""
-        raise NotImplementedError
 
-    def pop(self, index: int) -> Request:
+    @abstractmethod
+    def pop(self, index: int) -> Request[RangeRequest]:
         """Remove a key, and return it as a range request."""
-        raise NotImplementedError
 
-    def split(self) -> Sequence[Request]:
+    def pop_all(self) -> list[Request[RangeRequest]]:
         """Remove all keys, and return them as range requests."""
         return [self.pop(0) for _ in range(len(self.keys))]
+
+
+# No step modifies the next three types. They are not frozen only because frozen dataclasses are slower to create.
+
+
+@dataclass(slots=True, eq=False)
+class ValidRead:
+    """A range or a read-only transaction that has passed validation.
+
+    Attributes:
+        query: The range, or the footprint of the transaction.
+        is_serializable: Whether the client accepts a stale answer.
+        page_bytes: If not 0, a range returns only about this many bytes.
+    """
+
+    request: Request[Message]
+    query: RangeRequest | Footprint
+    is_serializable: bool
+    page_bytes: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class ValidWrite(Generic[RequestT]):
+    """A write that has passed validation.
+
+    Attributes:
+        command: The request's message. For a transaction, its footprint: the keys and leases that it may touch.
+        read_keys: The keys whose values the write reads, or None if only a dry run can tell.
+    """
+
+    request: RequestT
+    command: Message | Footprint
+    read_keys: Sequence[bytes] | None
+
+
+@dataclass(slots=True, eq=False)
+class MeasuredWrite(Generic[RequestT]):
+    """A permitted write whose cost is known. It drops the footprint, which can be many times larger than the message.
+
+    Attributes:
+        read_keys: The keys whose values the write reads. Empty if it was measured by a dry run.
+        read_units: How much its scans and reads count towards the write window.
+    """
+
+    request: RequestT
+    read_keys: Sequence[bytes] = ()
+    read_units: int = 0
+
+
+class DirectRequest(Request[MessageT_co]):
+    """A request that keeps its outcome for a handler to return. `AuthInterceptor` audits a denial that is raised."""
+
+    def __init__(self, message: MessageT_co, context: "Context") -> None:
+        self.message = message
+        self.size_bytes = message.ByteSize()
+        self._context = context
+        self._outcomes: list[Outcome] = []
+
+    def answer(self, outcome: Outcome) -> None:
+        """Keep the outcome for `take_response`."""
+        self._outcomes.append(outcome)
+
+    def audit(self, denial: str) -> None:
+        """Record a denial of the handler's call."""
+        self._context.audit_denial(denial)
+
+    def take_response(self) -> Message | bytes | list[bytes]:
+        """Return the response, or raise the error."""
+        outcome = self._outcomes.pop()
+        if not isinstance(outcome, ApiError):
+            return outcome
+        try:
+            raise outcome
+        finally:
+            del outcome  # the error's traceback refers to this frame, which would make a reference cycle

@@ -25,7 +25,12 @@ class RecordedRequest(Request):
     outcome = None
 
     def __init__(self, message: Message, context: Context) -> None:
-        super().__init__(message, lambda denial: context.audit_denial(denial, message))
+        self.message = message
+        self.size_bytes = message.ByteSize()
+        self._context = context
+
+    def audit(self, denial: str) -> None:
+        self._context.audit_denial(denial, self.message)
 
     def answer(self, outcome) -> None:
         assert self.outcome is None

@@ -27,7 +27,7 @@ _COST_TEST: Final = (
     f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
 )
 _LEADER_COUNTS_ALL: Final = Edit(Quota._added_bytes, "entries = _without_denied(entries, auth)", "pass")
-_NODE_PERMITS_ALL: Final = Edit(Pipeline.write, "await self._authorize_writes(valid, context)", "valid")
+_NODE_PERMITS_ALL: Final = Edit(Pipeline._write_valid, "await self._authorize_writes(valid, context)", "valid")
 
 MUTANTS: Final = (
     Mutant(
@@ -60,12 +60,17 @@ MUTANTS: Final = (
     ),
     Mutant(
         "authorizes a write before it has bounded it",
-        Edit(Pipeline.write, "_validate(requests,", "_validate(await self._authorize_writes(requests, context),"),
+        Edit(
+            Pipeline.write,
+            "_validate(requests,",
+            "_validate([write.request for write in await self._authorize_writes("
+            "deque(ValidWrite(request, request.message, ()) for request in requests), context)],",
+        ),
         test="tests/api/contract/test_bounded_work.py::test_user_without_a_role_is_refused_400_000_operations_by_their_number",
     ),
     Mutant(
         "proposes a forbidden write of a session as it is",
-        Edit(Pipeline._authorize_writes, "result_query(request.entry)", "request.entry"),
+        Edit(Pipeline._authorize_writes, "write.request.withhold_command()", "pass"),
         test=f"{_API_TESTS}::test_forbidden_write_of_a_session_brings_no_data_into_the_log",
     ),
     Mutant(
@@ -75,7 +80,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not audit a forbidden get of a batch if the client hangs up",
-        Edit(Pipeline._catch_up_for, "request.audit(PermissionDenied.message)", "pass"),
+        Edit(Pipeline._abandon_reads, "read.request.audit(PermissionDenied.message)", "pass"),
         test="tests/api/auth/test_authorization.py::test_forbidden_gets_of_an_unanswered_batch_are_audited[hang-up]",
     ),
     Mutant(
@@ -116,7 +121,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "believes the identity in a client's entry",
-        Edit(Pipeline._entry, "entry.principal = ", "entry.principal = entry.principal or "),
+        Edit(Pipeline.log_entry, "entry.principal = ", "entry.principal = entry.principal or "),
         test=f"{_API_TESTS}::test_session_ignores_a_claimed_identity",
     ),
     Mutant(

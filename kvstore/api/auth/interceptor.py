@@ -117,7 +117,7 @@ class AuthInterceptor(Service):
             self._record(method, context, "ok", request)
         return response
 
-    async def _call_group(self, method: Method, requests: Sequence[Request], context: Context) -> None:
+    async def _call_group(self, method: Method, requests: Sequence[Request[Message]], context: Context) -> None:
         assert method.group_handler is not None
         assert method.policy is Policy.USER
         context.audit = partial(self._record, method)

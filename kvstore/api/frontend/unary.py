@@ -17,7 +17,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Caller, Context, Method
 from kvstore.api.frontend.admission import REQUEST_COPIES, Dispatcher, is_flat, malformed, must_wait_to_parse
 from kvstore.api.metrics import Measurement
-from kvstore.api.request import Request
+from kvstore.api.request import Outcome, RemainingSteps, Request
 from kvstore.callers import Account
 from kvstore.net.http2 import RequestHeaders
 
@@ -28,7 +28,7 @@ CALL_BYTES: Final = 1024
 
 
 class _Connection(Protocol):
-    """What a group needs of the `GrpcConnection` on which a call arrived, where these are described."""
+    """The members of `GrpcConnection` that a group uses. They are documented there."""
 
     account: Account
     caller: Caller
@@ -41,10 +41,16 @@ class _Connection(Protocol):
     def flush(self) -> None: ...
 
 
-class Call(Request):
-    """A unary call. Even if it is cancelled, its connection is charged `held_bytes` for as long as a group has it."""
+class Call(Request[Any]):
+    """A unary call of any method.
 
-    __slots__ = ("connection", "data", "footprint", "group", "held_bytes", "message", "size_bytes", "stream_id")
+    Attributes:
+        data: The request as it arrived.
+        message: The decoded request. None before the group has decoded it, and after the call has finished.
+        held_bytes: The memory that the connection is charged until the group releases the call, even a cancelled one.
+    """
+
+    __slots__ = ("connection", "data", "group", "held_bytes", "message", "size_bytes", "stream_id")
     group: "CallGroup"
 
     def __init__(self, connection: _Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
@@ -52,15 +58,15 @@ class Call(Request):
         self.stream_id = stream_id
         self.data = data
         self.held_bytes = held_bytes
-        self.message = self.footprint = None
+        self.message = None
         self.size_bytes = 0
 
-    def answer(self, outcome: Any) -> None:
-        """Encode the outcome, unless it is encoded, and send it."""
-        if type(outcome) is not bytes:
+    def answer(self, outcome: Outcome) -> None:
+        """Send the outcome, after encoding it if necessary."""
+        if not isinstance(outcome, bytes):  # tested first, because gets are answered with bytes
             if isinstance(outcome, ApiError):
                 self.audit(outcome.message)
-            elif type(outcome) is not list:
+            elif not isinstance(outcome, list):
                 outcome = outcome.SerializeToString()
         self.group.finish(self, outcome)
 
@@ -68,9 +74,14 @@ class Call(Request):
         """Record a denial with the address of the call's own connection."""
         replace(self.group.context, caller=self.connection.caller).audit_denial(denial, self.message)
 
-    def leave_group(self) -> bool:
-        """Move to a group of its own, unless it is in one."""
-        return self.group.separate(self)
+    @property
+    def holds_up_others(self) -> bool:
+        """Whether the call's group started with other calls."""
+        return not self.group.has_single_call
+
+    def continue_alone(self, steps: RemainingSteps) -> None:
+        """Move to a group of its own, whose task runs `steps`."""
+        self.group.separate(self, steps)
 
 
 class CallGroup:
@@ -85,13 +96,18 @@ class CallGroup:
     ) -> None:
         self.headers = headers
         self.context = connection.context(headers)
-        self.is_full = self._is_shared = self._is_alone = self._has_started = False
+        self.is_full = False
+        self.has_single_call = False  # known once the task has started
+        self._is_shared = False  # whether it has calls of several connections
+        self._has_started = False
+        self._remaining_steps: RemainingSteps | None = None  # for a call that left its group midway
         self._dispatcher = dispatcher
         self._method = method
         self._key = key
         self._calls: dict[Call, None] = {}  # those that have not been answered
         self._awaited_count = 0  # those of them that have not been cancelled
-        self._received_bytes = self._succeeded_count = 0
+        self._received_bytes = 0
+        self._succeeded_count = 0  # since the last flush
         self._unflushed: dict[_Connection, None] = {}
         self._measurement: Measurement | None = None
         self._task: asyncio.Task[None] | None = connection.account.spawn(self._run())
@@ -141,17 +157,22 @@ class CallGroup:
         dispatcher.open_groups.pop(self._key, None)
         dispatcher.requests_in_flight += len(arrived)
         self._has_started = True
-        self._is_alone = len(arrived) == 1
+        self.has_single_call = len(arrived) == 1
         is_admitted = self._is_shared or self._measurement is not None
-        measurement = self._measurement = self._measurement or dispatcher.metrics.measure(
-            method.path, context, len(arrived)
-        )
+        if self._measurement is None:
+            self._measurement = dispatcher.metrics.measure(method.path, context, len(arrived))
+        measurement = self._measurement
         try:
             if self._awaited_count and not is_admitted:
                 await dispatcher.admit(method, context)
-            while arrived and (calls := await self._decode(arrived)):
+            while arrived:
+                calls = await self._decode(arrived)
+                if not calls:
+                    break
                 dispatcher.check_not_stopping(method)
-                if method.group_handler is not None:
+                if self._remaining_steps is not None:
+                    await self._remaining_steps(context)
+                elif method.group_handler is not None:
                     await method.group_handler(calls, context)
                 else:
                     assert method.handler is not None
@@ -159,7 +180,9 @@ class CallGroup:
         except Exception as error:
             self._fail(dispatcher.to_api_error(error, method.path))
         finally:
-            self._task = None  # a reference cycle would keep the task's frames alive
+            # Reference cycles through these would keep the task's frames and the request alive.
+            self._task = None
+            self._remaining_steps = None
             for call in list(self._calls):
                 self.finish(call, None)
             self._flush()  # do not defer this: a disk write may be about to block the event loop
@@ -180,17 +203,23 @@ class CallGroup:
                 self.finish(call, None)
                 continue
             if account.scheduler.is_under_pressure and self._must_wait(call):
-                if self._is_shared and self.separate(call):
+                if self._is_shared and call.holds_up_others:
+                    self.separate(call)
                     continue
                 if calls:  # serving them frees memory
                     arrived.appendleft(call)
                     break
                 await account.wait_until(account.can_parse_large_request, blocks_input=True)
             is_plain = len(call.data) <= plain_bytes_max and type(call.data) is bytes
-            if call.message is not None or self._parse(call, is_plain=is_plain):
+            if call.message is None:  # a call from another group may already be parsed
+                self._parse(call, is_plain=is_plain)
+            if call.message is not None:
                 size_bytes += call.size_bytes
-                if (method.group_handler and size_bytes <= GROUP_BYTES_MAX) or not self.separate(call):
+                fits_group = method.group_handler is not None and size_bytes <= GROUP_BYTES_MAX
+                if fits_group or self.has_single_call:
                     calls.append(call)
+                else:
+                    self.separate(call)
             if not is_plain and account.is_slice_over():
                 await asyncio.sleep(0)
         return calls
@@ -199,33 +228,34 @@ class CallGroup:
         account = call.connection.account
         return call.message is None and must_wait_to_parse(self._method, call.data, self.headers.encoding, account)
 
-    def _parse(self, call: Call, *, is_plain: bool) -> bool:
-        """Set the call's message and charge its connection for that, or answer with an error and return False."""
+    def _parse(self, call: Call, *, is_plain: bool) -> None:
+        """Set the call's message and charge its connection for the memory, or finish the call with an error."""
         connection = call.connection
         try:
             if is_plain:
                 call.message = self._method.request_class.FromString(call.data)
                 call.size_bytes = len(call.data)
-                return True
+                return
             call.message, call.size_bytes, parsed_bytes = self._dispatcher.parse(
                 self._method, call.data, self.headers.encoding, connection.account
             )
         except (ApiError, DecodeError) as error:
             self.finish(call, error if isinstance(error, ApiError) else malformed(error))
-            return False
+            return
         parsed_bytes += (REQUEST_COPIES - 1) * call.size_bytes
         call.held_bytes += parsed_bytes
         connection.call_bytes += parsed_bytes
         connection.count_buffers()
-        return True
 
-    def separate(self, call: Call) -> bool:
-        """Move a call to a group of its own, in the account of its connection. Return False if this is that group."""
-        if self._is_alone:
-            return False
-        if call.stream_id not in call.connection.handlers:
+    def separate(self, call: Call, steps: RemainingSteps | None = None) -> None:
+        """Move a call to a group of its own, which runs in the account of the call's connection.
+
+        Args:
+            steps: What remains to be done for the call. By default, the new group passes it to the method's handler.
+        """
+        if call.stream_id not in call.connection.handlers:  # it was cancelled
             self.finish(call, None)
-            return True
+            return
         assert self._measurement is not None
         del self._calls[call]
         self._awaited_count -= 1
@@ -233,9 +263,11 @@ class CallGroup:
         own = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
         own.context.principal = self.context.principal
         own.context.user = self.context.user
+        own.context.policy = self.context.policy
+        own.context.audit = self.context.audit
+        own._remaining_steps = steps
         own._measurement = self._measurement.take_one(own.context)
         own.add(call)
-        return True
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> None:
         """Release a call, with its encoded response, its error, or None if it was cancelled."""
@@ -244,7 +276,6 @@ class CallGroup:
         # Lists of the group's calls may outlive this call.
         call.data = b""
         call.message = None
-        call.footprint = None
         was_awaited = call.connection.finish(call, response)  # which can cancel other calls
         self._awaited_count -= was_awaited
         if isinstance(response, ApiError):

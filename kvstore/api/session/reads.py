@@ -5,7 +5,7 @@ The client gives each read a `read_id`, by which it recognizes the response.
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import RangeRequest
@@ -16,7 +16,7 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics, SessionMeasurements
 from kvstore.api.pipeline import PART_UNITS, Pipeline
-from kvstore.api.request import Gets, Request
+from kvstore.api.request import Gets, MessageT_co, Outcome, Request
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import write_units
 from kvstore.state.results import Rejection
@@ -79,35 +79,44 @@ class SessionReads:
         measurements = SessionMeasurements(self._metrics, context)
         try:
             await buffer.wait_for_read_capacity()  # errors take room too
-            for requests in self._decode(batch, measurements):
-                await self._pipeline.read(requests, context)
+            for requests, gets in self._decode(batch, measurements):
+                await self._pipeline.read(requests, context, gets)
         except BaseException as error:
             for measurement in measurements.values():
                 measurement.abort(error)
             raise
 
-    def _decode(self, batch: ClientBatch, measurements: SessionMeasurements) -> Iterator[list[Request]]:
-        """Yield the reads in one list, or in several if the footprints of the transactions would take much memory."""
-        requests: list[Request] = []
-        if keys := batch.gets.keys[:]:
+    def _decode(
+        self, batch: ClientBatch, measurements: SessionMeasurements
+    ) -> Iterator[tuple[list[Request[Message]], Gets | None]]:
+        """Yield the reads and the gets, in several parts if the footprints of transactions would take much memory."""
+        requests: list[Request[Message]] = []
+        gets = None
+        keys = batch.gets.keys[:]
+        if keys:
             gets = _Gets(self, batch.gets.read_ids[:], keys, measurements[RangeRequest])
             measurements[RangeRequest].add(len(keys))
-            if not all(keys):
+            if not all(keys):  # an empty key becomes a range, which validation refuses
                 requests = [gets.pop(index) for index in reversed(range(len(keys))) if not keys[index]]
-            if gets.keys:
-                requests.append(gets)
+            if not gets.keys:
+                gets = None
         txn_bytes = 0
         for read in batch.reads[:]:
             if write_units(0, txn_bytes) >= PART_UNITS:
-                yield requests
+                yield requests, gets
                 requests = []
+                gets = None
                 txn_bytes = 0
-            kind = read.WhichOneof("request")
-            message = read.txn if kind == "txn" else read.range  # an empty read is a range without a key
-            txn_bytes += message.ByteSize() if kind == "txn" else 0
-            (measurement := measurements[type(message)]).add(1)
+            message: Message
+            if read.WhichOneof("request") == "txn":
+                message = read.txn
+                txn_bytes += message.ByteSize()
+            else:
+                message = read.range  # an empty read is a range without a key
+            measurement = measurements[type(message)]
+            measurement.add(1)
             requests.append(_Read(self, read.read_id, message, measurement))
-        yield requests
+        yield requests, gets
 
     def complete(self, measurement: Measurement, count: int = 1, code: Code = Code.OK) -> None:
         """Count reads whose responses are in the buffer."""
@@ -116,19 +125,20 @@ class SessionReads:
         self.buffer.wake_sender()
 
 
-class _Read(Request):
-    def __init__(self, reads: SessionReads, read_id: int, message: Message, measurement: Measurement) -> None:
+class _Read(Request[MessageT_co]):
+    def __init__(self, reads: SessionReads, read_id: int, message: MessageT_co, measurement: Measurement) -> None:
         self._reads = reads
         self._read_id = read_id
         self.message = message
         self._measurement = measurement
 
-    def answer(self, outcome: Any) -> None:
+    def answer(self, outcome: Outcome) -> None:
         if isinstance(outcome, ApiError):
             self.audit(outcome.message)
             self._reads.buffer.add_read_error(self._read_id, Rejection.from_error(outcome))
             self._reads.complete(self._measurement, code=outcome.code)
         else:
+            assert not isinstance(outcome, bytes), "only unary gets are answered with bytes"
             self._reads.buffer.add_read_result(self._read_id, outcome)
             self._reads.complete(self._measurement)
 
@@ -156,8 +166,9 @@ class _Gets(Gets):
             results.versions.append(version)
             results.leases.append(lease)
             buffer.read_response_bytes += len(value) + _GET_OVERHEAD_BYTES
-        del self._read_ids[: len(values)], self.keys[: len(values)]
+        del self._read_ids[: len(values)]
+        del self.keys[: len(values)]
         self._reads.complete(self._measurement, len(values))
 
-    def pop(self, index: int) -> Request:
+    def pop(self, index: int) -> Request[RangeRequest]:
         return _Read(self._reads, self._read_ids.pop(index), RangeRequest(key=self.keys.pop(index)), self._measurement)

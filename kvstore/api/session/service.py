@@ -17,20 +17,23 @@ from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NO_LEADER_DELAY_S
+from kvstore.api.base import NO_LEADER_DELAY_S, NoLeaderMonitor
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.metrics import RequestMetrics
-from kvstore.api.session.stream import SessionPipeline, SessionStream
+from kvstore.api.pipeline import Pipeline
+from kvstore.api.session.stream import SessionStream
 
 _TOKEN_BYTES: Final = 16
 
 
-class SessionService(SessionPipeline):
+class SessionService(Pipeline):
     """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
 
     def __init__(self, backend: Backend, metrics: RequestMetrics | None = None) -> None:
-        super().__init__(backend)
+        # kvclient can safely repeat any request on another node, so no request waits here while there is no leader.
+        self.leader_monitor = NoLeaderMonitor(backend)
+        super().__init__(backend, leader_guard=self.leader_monitor.fail_if_leaderless)
         self._metrics = metrics or RequestMetrics()
         self._streams: dict[int, SessionStream] = {}  # the newest of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
@@ -67,7 +70,7 @@ class SessionService(SessionPipeline):
         if session in self._streams:
             self._streams[session].abandon()
         stream = self._streams[session] = SessionStream(
-            self._backend, session, self, context, self._metrics, batches=batches
+            self._backend, session, self, context, self._metrics, leader_monitor=self.leader_monitor, batches=batches
         )
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)

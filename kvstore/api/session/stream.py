@@ -7,9 +7,8 @@ and HTTP/2 flow control blocks the client.
 import asyncio
 import math
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Final, cast
+from typing import Final, final
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
@@ -22,13 +21,14 @@ from kvstore.api.errors import ApiError, CannotApply, NoLeader
 from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics, SessionMeasurements
 from kvstore.api.pipeline import PART_UNITS, Pipeline
-from kvstore.api.request import Request
+from kvstore.api.request import MeasuredWrite, Outcome, Request
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import Reservation, Ticket, write_units
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.put_batch import count_requests, split_entry, split_result
 from kvstore.state.results import PutBatchResult, Rejection, Result
+from kvstore.state.retry_sessions import result_query
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
@@ -39,39 +39,6 @@ _COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lea
 _SEQUENCE_LIMIT: Final = 2**63
 
 
-class SessionPipeline(Pipeline):
-    """The pipeline, with all that differs for a session.
-
-    kvclient can safely repeat any request on another node, so nothing waits here while there is no leader. Its writes
-    have sequence numbers and no deadline, and the stream goes on to the next ones while they are replicated.
-    """
-
-    def __init__(self, backend: Backend) -> None:
-        super().__init__(backend)
-        self.leader_monitor = NoLeaderMonitor(backend)
-
-    async def wait_for_read_index(self, context: Context) -> None:
-        """Wait until a local read is linearizable, or raise `NoLeader`."""
-        with self.leader_monitor.fail_if_leaderless():
-            await super().wait_for_read_index(context)
-
-    async def _catch_up(self, context: Context) -> None:
-        with self.leader_monitor.fail_if_leaderless():
-            await super()._catch_up(context)
-
-    def _write_deadline(self, _context: Context) -> AbstractContextManager[None]:
-        return nullcontext()
-
-    async def _wait_for_room(self, writes: Sequence[Request], context: Context) -> Ticket:
-        if self.leader_monitor.is_leaderless and not self._backend.cannot_apply:
-            raise NoLeader
-        return await self.enter_window(context.account, writes)
-
-    async def _replicate(self, writes: Sequence[Request], ticket: Ticket, context: Context) -> None:
-        numbered = cast("Sequence[_Write]", writes)
-        await numbered[0].stream.submit(numbered, [self._entry(write, context) for write in writes], ticket)
-
-
 class SessionStream:
     """Decodes the requests in `batches` for the pipeline, and tracks those in flight."""
 
@@ -79,14 +46,16 @@ class SessionStream:
         self,
         backend: Backend,
         session: int,
-        pipeline: SessionPipeline,
+        pipeline: Pipeline,
         context: Context,
         metrics: RequestMetrics,
         *,
+        leader_monitor: NoLeaderMonitor,
         batches: AsyncIterator[ClientBatch],
     ) -> None:
         self.context = context.for_request()
         self._pipeline = pipeline
+        self._leader_monitor = leader_monitor
         self._backend = backend
         self._session = session
         self._metrics = metrics
@@ -168,7 +137,7 @@ class SessionStream:
         for write in self._pending.values():
             if write.ticket is not None:
                 self._backend.after_abandoned_writes(partial(self._window.leave, write.ticket, is_applied=False))
-            if write.entry is not write.received:  # a forbidden retry must not avoid its record by hanging up
+            if write.is_command_withheld:  # a forbidden retry must not avoid its record by hanging up
                 write.audit(PermissionDenied.message)
             write.measurement.end(write.count, Code.CANCELLED)
         self._pending.clear()
@@ -255,7 +224,7 @@ class SessionStream:
     async def _write(self, writes: "list[_Write]") -> None:
         self._count_writes()
         try:
-            await self._pipeline.write(writes, self.context)
+            await self._pipeline.write(writes, self.context, self._submit)
         except (NoLeader, CannotApply) as error:  # the stream stays open for serializable reads
             self.reject([sequence for sequence, write in self._pending.items() if not write.is_submitted], error)
 
@@ -274,17 +243,24 @@ class SessionStream:
     def split(self, puts: "_Write") -> "list[_Write]":
         """Replace a pending put batch with its puts, except for those of which another copy is pending."""
         self._untrack(puts)
-        entries = [entry for entry in split_entry(puts.received) if entry.sequence not in self._pending]
+        entries = [entry for entry in split_entry(puts.entry) if entry.sequence not in self._pending]
         puts.measurement.end(puts.count - len(entries), Code.CANCELLED)
         return [self._track(_Write(self, entry, entry.put, puts.measurement)) for entry in entries]
 
-    async def submit(self, writes: "Sequence[_Write]", entries: list[Entry], ticket: Ticket) -> None:
-        """Pass the entries of writes that are in the write window to the replica. Their results go to `on_results`."""
-        writes[-1].ticket = ticket
-        if self._pipeline.leader_monitor.is_leaderless:
+    async def _submit(self, writes: "Sequence[MeasuredWrite[_Write]]", context: Context) -> None:
+        """Wait for room, without a deadline, and pass writes to the replica.
+
+        The stream goes on to its next writes while these are replicated. Their results go to `on_results`.
+        """
+        if self._leader_monitor.is_leaderless and not self._backend.cannot_apply:  # `enter_window` reports the latter
             raise NoLeader
+        writes[-1].request.ticket = await self._pipeline.enter_window(context.account, writes)
+        if self._leader_monitor.is_leaderless:
+            raise NoLeader
+        entries = []
         for write in writes:
-            write.is_submitted = True
+            entries.append(self._pipeline.log_entry(write, context))
+            write.request.is_submitted = True
         if self._acknowledged_below:  # lets the state machine drop the results that the client has received
             entries[0].acknowledged_below = self._acknowledged_below
         await self._backend.submit_writes(self._session, entries)
@@ -328,28 +304,37 @@ class SessionStream:
             )
 
 
-class _Write(Request):
+@final
+class _Write(Request[Message]):
     """An entry of the stream that has no result yet."""
 
     is_submitted = False
+    is_command_withheld = False
     ticket: Ticket | None = None  # the last of the writes that enter the window together has it
 
     def __init__(self, stream: SessionStream, entry: Entry, message: Message, measurement: Measurement) -> None:
         self.stream = stream
         self.message = message
         self.measurement = measurement
-        self.entry = self.received = entry
+        self.entry = entry
         self.sequence = entry.sequence
         self.count = count_requests(entry)
         self.size_bytes = entry.ByteSize()
 
-    def answer(self, outcome: ApiError) -> None:
+    def answer(self, outcome: Outcome) -> None:
+        assert isinstance(outcome, ApiError), "results from the log go to `on_results`"
         self.stream.reject([self.sequence], outcome)
 
     def audit(self, denial: str) -> None:
         self.stream.context.audit_denial(denial, self.message)
 
-    def split(self) -> Sequence[Request]:
+    def withhold_command(self) -> None:
+        self.is_command_withheld = True
+
+    def to_entry(self) -> Entry:
+        return result_query(self.entry) if self.is_command_withheld else self.entry
+
+    def split(self) -> "Sequence[_Write]":
         return self.stream.split(self)
 
     def record(self, result: Result) -> None:
@@ -357,7 +342,7 @@ class _Write(Request):
         if not (type(result) is Rejection or (type(result) is PutBatchResult and result.rejections)):
             self.measurement.end(self.count)
             return
-        for entry, response in zip(split_entry(self.received), split_result(result, self.count), strict=True):
+        for entry, response in zip(split_entry(self.entry), split_result(result, self.count), strict=True):
             self.measurement.end(1, response.code if type(response) is Rejection else Code.OK)
             if type(response) is Rejection:
                 self.stream.context.audit_denial(response.message, entry.put if entry.HasField("put") else self.message)

@@ -3,12 +3,13 @@
 import shlex
 import sys
 from collections.abc import Callable
+from functools import partial
 
 import click
 
 from kvclient.api.auth import ACCESS_TYPES, Access
 from kvclient.cli import render
-from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error
+from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error, run_writes
 from kvclient.cli.suggestions import SuggestingGroup
 
 
@@ -298,11 +299,12 @@ def enable(settings: Settings) -> None:
       kv-client auth enable
     """
     client = settings.connect()
+    preparations = []
     if "root" in client.auth.users() and "root" not in client.auth.user_roles("root"):
         if "root" not in client.auth.roles():
-            client.auth.add_role("root")
-        client.auth.grant_role("root", "root")
-    client.auth.enable()
+            preparations.append(partial(client.auth.add_role, "root"))
+        preparations.append(partial(client.auth.grant_role, "root", "root"))
+    run_writes(settings, [*preparations, client.auth.enable])
     render.print_ok(settings.output)
 
 

@@ -220,6 +220,18 @@ def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
         sys.exit(ExitCode.FAILED)
 
 
+def run_writes(settings: Settings, writes: Sequence[Callable[[], object]]) -> None:
+    """Make several writes in order. A failure after the first exits as an unknown outcome, since some were applied."""
+    for done, write in enumerate(writes):
+        try:
+            write()
+        except KvError as error:
+            if not done:
+                raise
+            progress = f"{done} of {len(writes)} changes were applied, so run the command again"
+            fail(ExitCode.UNKNOWN_OUTCOME, f"{settings.explain(error)}; {progress}")
+
+
 def raise_interrupted(signal_number: int, _frame: object) -> NoReturn:
     """Handle a signal by raising `Interrupted`."""
     raise Interrupted(signal_number)

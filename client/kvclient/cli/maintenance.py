@@ -1,6 +1,7 @@
 """The operator commands of `kv-client`: compaction, usage, alarm, hashkv and move-leader."""
 
 import itertools
+from functools import partial
 
 import click
 
@@ -13,6 +14,7 @@ from kvclient.cli.common import (
     fail,
     fail_on_errors,
     revision_option,
+    run_writes,
 )
 from kvclient.cli.suggestions import SuggestingGroup
 
@@ -85,8 +87,7 @@ def disarm(settings: Settings) -> None:
     """
     client = settings.connect()
     alarms = client.maintenance.alarms()
-    for item in alarms:
-        client.maintenance.disarm(item)
+    run_writes(settings, [partial(client.maintenance.disarm, item) for item in alarms])
     render.print_alarms(alarms, settings.output)
 
 

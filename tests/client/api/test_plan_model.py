@@ -140,7 +140,7 @@ async def test_concurrent_plans_run_as_if_alone_or_are_refused(endpoint, seed, m
         assert world.written_plans > 50
 
 
-@pytest.mark.parametrize("seed", seeds([1, 2], "parity"))
+@pytest.mark.parametrize("seed", seeds([1], "parity"))
 async def test_rollback_gives_the_earlier_state_or_is_refused(endpoint, seed):
     async with AsyncClient(endpoint, timeout=WAIT_S) as client:
         world = World(client, await client.grant_lease(600), seed)

@@ -1,4 +1,4 @@
-"""A command whose output cannot be written never claims that it changed nothing if it did."""
+"""A command that fails late, as in writing its output, never claims that it changed nothing if it did."""
 
 import io
 import shlex
@@ -8,7 +8,10 @@ import pytest
 from kvclient import Client
 from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
+from kvclient.errors import Code, Unavailable
+from kvclient.types import Auth
 
+from tests.client.cli.runner import CliRunner
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
@@ -73,3 +76,15 @@ def test_exit_code_tells_whether_a_command_may_have_written(monkeypatch, tmp_pat
         assert [command for command in READS if run(command) != ExitCode.FAILED] == []
         assert [command for command in WRITES if run(command) != ExitCode.UNKNOWN_OUTCOME] == []
         assert [change.value for change in client.history("k")] == [*b"0 1 2 3 4 5 6 5".split(), None]
+
+
+def test_failure_after_the_first_of_several_writes_is_not_reported_as_no_change(monkeypatch):
+    def refuse(_auth):
+        raise Unavailable(code=Code.UNAVAILABLE, message="connection refused", endpoint="unix:///nowhere")
+
+    monkeypatch.setattr(Auth, "enable", refuse)
+    with InProcessCluster(nodes=1) as cluster:
+        cli = CliRunner(monkeypatch, KV_ENDPOINTS=cluster.endpoints[0])
+        cli.ok("user", "add", "root:password")
+        assert cli("auth", "enable").code == ExitCode.UNKNOWN_OUTCOME  # it has created and granted the role
+        assert cli("auth", "enable").code == ExitCode.FAILED

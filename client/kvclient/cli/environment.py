@@ -1,17 +1,15 @@
 """`kv-client exec`: run a program with keys as its environment variables."""
 
-import os
 import re
-import signal
-import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NoReturn
+from typing import Final
 
 import click
 
 from kvclient.blocking.client import Client
 from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, preview, print_error, to_folder
+from kvclient.cli.processes import replace_process
 from kvclient.model.results import KeyValue
 
 # These choose the code that a program loads. Permission to write its settings should not include that.
@@ -56,11 +54,11 @@ def exec_(settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes
     with settings.connect() as client:
         variables = _read_variables(client, folders)
     try:
-        _replace_process(command, os.environ | variables)
+        replace_process(command, variables)
     except OSError as error:
         size = sum(len(name) + len(value) for name, value in variables.items())
         fail(
-            ExitCode.FAILED,
+            ExitCode.USAGE,
             f"cannot run {preview(command[0])} with {len(variables)} variables of {size} characters: {error.strerror}",
         )
 
@@ -98,12 +96,3 @@ def _name_usable_keys(kvs: Iterable[KeyValue], folder: bytes) -> Iterator[tuple[
 
 def _decode(raw: bytes) -> str:
     return raw.decode(sys.getfilesystemencoding(), "surrogateescape")  # on Windows, `os.fsdecode` can fail
-
-
-def _replace_process(command: Sequence[bytes], environment: dict[str, str]) -> NoReturn:
-    if sys.platform == "win32":  # its `exec` returns to the shell without waiting for the command
-        signal.signal(signal.SIGINT, lambda *_: None)
-        sys.exit(subprocess.call(command, env=environment))  # noqa: S603  # the user's own command
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, which the command would inherit
-        signal.signal(number, signal.SIG_DFL)
-    os.execvpe(command[0], list(command), environment)  # noqa: S606

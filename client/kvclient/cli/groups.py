@@ -50,6 +50,7 @@ def join(
     has taken its id, it rejoins when that one has left.
 
     On SIGTERM, the member leaves the group first. COMMAND then gets the signal, and takes as long as it needs.
+    The member also leaves when COMMAND's first process ends. Other processes are then treated as by kv-client lock.
 
     \b
     Example:
@@ -63,7 +64,7 @@ def join(
         with members.join(data, member_id=member_id) as member:
             if command:
                 leave = partial(member.__exit__, KeyboardInterrupt)  # unlike `release`, waits only briefly in an outage
-                code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_sigterm=leave)
+                code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_ending=leave)
             else:
                 click.echo(member.member_id)
                 member.wait_until_lost()

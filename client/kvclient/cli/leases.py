@@ -158,8 +158,12 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     COMMAND receives the key in KV_LOCK_KEY and a number that increases with each holder in KV_FENCING_TOKEN. Pass the
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
-    COMMAND has the signals, descriptors and exit status that it would have alone. The lock is held until the last of
-    its processes has ended. The exit code is 1 if the lock is not acquired within --wait.
+    COMMAND has the signals, descriptors and exit status that it would have alone. The exit code is 1 if the lock is
+    not acquired within --wait.
+
+    If COMMAND exits with 0, the lock is held until the processes that it leaves behind have ended. If it fails or was
+    told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are left
+    running without the lock, unless COMMAND dies of a signal.
 
     If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, then SIGKILL before the lease can
     expire, and the exit code is 3. They are also stopped if kv-client is killed. Outside Linux, only COMMAND's first

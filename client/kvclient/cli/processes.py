@@ -15,10 +15,11 @@ import click
 from kvclient.api.lease import clock
 from kvclient.blocking.api import LeaseHolder
 from kvclient.cli import relay, supervisor
-from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, raise_interrupted, signal_of
+from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, print_error, raise_interrupted, signal_of
 
-_GRACE_S: Final = 5.0  # the longest time between SIGTERM and SIGKILL
+_GRACE_S: Final = 30.0  # between SIGTERM and SIGKILL while the lease is healthy; Kubernetes has the same default
 _NOTICE_SHARE: Final = 0.1  # the same, as a share of the TTL, if the lease is lost or running out
+_NOTICE_MAX_S: Final = 5.0
 _MARGIN_SHARE: Final = 0.05  # the share of the TTL that is left at SIGKILL
 _POLL_S: Final = 0.05
 
@@ -29,9 +30,26 @@ def _signals(*names: str) -> set[int]:
 
 _TERMINATIONS: Final = _signals("SIGTERM", "SIGHUP")
 _KEYSTROKES: Final = _signals("SIGINT", "SIGQUIT")
-_SUSPENSIONS: Final = _signals("SIGTSTP", "SIGTTIN", "SIGTTOU")
-# These cannot be caught, or are about this process itself.
-_NOT_FORWARDED: Final = _signals("SIGKILL", "SIGSTOP", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
+# These act on this process as on any other, so a suspended job stops renewing its lease.
+_JOB_CONTROL: Final = _signals("SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGCONT")
+# The rest cannot be caught, or are about this process itself.
+_NOT_FORWARDED: Final = _JOB_CONTROL | _signals("SIGKILL", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
+
+
+def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> NoReturn:
+    """Replace this process with a command, which starts as it does under `env` with these additional variables.
+
+    Raises:
+        OSError: If the command cannot be started.
+    """
+    if sys.platform == "win32":  # its `exec` returns to the shell without waiting for the command
+        signal.signal(signal.SIGINT, lambda *_: None)
+        sys.exit(subprocess.call(command, env={**os.environ, **variables}))  # noqa: S603  # the user's own command
+    supervisor.restore_signals()
+    supervisor.restore_locale(os.getpid())
+    os.environ.update(variables)
+    error_number = supervisor.execute(list(command))
+    raise OSError(error_number, os.strerror(error_number))
 
 
 def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, stdin: bytes) -> int:
@@ -58,7 +76,7 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
 
 def _stop(child: subprocess.Popen[bytes] | None) -> None:
     if sys.platform == "linux":
-        supervisor.stop_descendants(_GRACE_S)
+        supervisor.stop_descendants(_NOTICE_MAX_S)
     elif child is not None:
         child.terminate()
         child.wait()
@@ -103,7 +121,7 @@ class _Schedule:
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
-        self.notice_s = min(_GRACE_S, _NOTICE_SHARE * self._holder._ttl_s)
+        self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
         """Return the time on `clock` for SIGTERM. Renewals postpone it, and a loss brings it forward."""
@@ -135,12 +153,14 @@ def run_while_held(
     environment: Mapping[str, bytes],
     holder: LeaseHolder,
     *,
-    on_sigterm: Callable[[], None] = lambda: None,
+    on_ending: Callable[[], None] = lambda: None,
 ) -> int:
-    """Run a command as it would run alone, and release `holder` after its last process. Stop it if that may be lost.
+    """Run a command as it would run alone, and then release `holder`. Stop the command if that may be lost.
+
+    `kvclient.cli.supervisor` says which of the command's processes are waited for, stopped or left running.
 
     Args:
-        on_sigterm: Called before SIGTERM is passed on.
+        on_ending: Called before SIGTERM is passed on, and when the first process ends before the others.
 
     Returns:
         The exit code of its first process, or minus N for signal N. See `exit_like_command`.
@@ -157,7 +177,7 @@ def run_while_held(
         forwarded = _TERMINATIONS | _KEYSTROKES | _signals("SIGUSR1", "SIGUSR2")
     with _catching(_unless_ignored(forwarded)) as signals:
         with _reporting_failure_to_start(command):
-            code = run(command, _variables(environment), _Schedule(holder), signals, on_sigterm)
+            code = run(command, _variables(environment), _Schedule(holder), signals, on_ending)
         if code is not None:
             holder.release()  # here, where a signal that was meant for the command cannot interrupt it
     if code is None:
@@ -203,7 +223,7 @@ def _run_supervised(
     variables: Mapping[str, str],
     schedule: _Schedule,
     signals: socket.socket,
-    on_sigterm: Callable[[], None],
+    on_ending: Callable[[], None],
 ) -> int | None:
     """Return the exit code, or None if the command was cut short. See `kvclient.cli.supervisor`."""
     # The supervisor starts first, to inherit which signals are ignored. The command may yet handle those.
@@ -216,33 +236,47 @@ def _run_supervised(
         inputs.register(channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
         sent = None
-        is_suspending = False
         while True:
-            if (stop_at := schedule.stop_at()) != sent:
+            stop_at = schedule.stop_at()
+            if stop_at != sent:
                 sent = stop_at
                 with suppress(ConnectionError):  # the supervisor has just ended
                     channel.send(supervisor.DEADLINE.pack(stop_at))
             ready = dict(inputs.poll(1000 * _POLL_S))
-            if signals.fileno() in ready:
-                (number,) = signals.recv(1)
+            for number in _received(signals):  # even if `ready` lacks them, as a signal is handled after `poll` ends
                 if number == signal.SIGTERM:
-                    on_sigterm()
-                elif number in {*_SUSPENSIONS, signal.SIGCONT}:
-                    is_suspending = number != signal.SIGCONT
+                    on_ending()
                 forward(number)
-            elif ready:
-                match _receive_report(channel):
-                    case supervisor.EXITED, code, _:
-                        return code
-                    case supervisor.CUT_SHORT, _, _:
-                        return None
-                    case supervisor.NOT_STARTED, error_number, _:
-                        raise OSError(error_number, os.strerror(error_number))
-                    case supervisor.SUSPENDED, by, pid if supervisor.is_suspended(pid):
-                        # A shell waits for this process. But whoever suspends only the command resumes only that.
-                        if is_suspending or (by == signal.SIGTSTP and _is_in_foreground()):
-                            with _handling({by} & _SUSPENSIONS, signal.SIG_DFL):
-                                signal.raise_signal(by)
+            if channel.fileno() not in ready:
+                continue
+            match _receive_report(channel):
+                case supervisor.EXITED, code, _:
+                    return code
+                case supervisor.CUT_SHORT, _, _:
+                    return None
+                case supervisor.NOT_STARTED, error_number, _:
+                    raise OSError(error_number, os.strerror(error_number))
+                case supervisor.FIRST_ENDED, _, _:
+                    on_ending()
+                    forward(signal.SIGCHLD)
+                case supervisor.WARNING, _, text:
+                    _warn_without_waiting(text.rstrip(b"\0").decode(errors="replace"))
+
+
+def _received(signals: socket.socket) -> bytes:
+    try:
+        return signals.recv(4096, socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return b""
+
+
+def _warn_without_waiting(text: str) -> None:
+    """Print a warning unless stderr is full or broken. The command would pay for that with its lease or a SIGPIPE."""
+    stderr = select.poll()
+    stderr.register(2, select.POLLOUT)
+    if stderr.poll(0) == [(2, select.POLLOUT)]:
+        with suppress(OSError):
+            print_error(text)
 
 
 @contextmanager
@@ -267,7 +301,8 @@ def _supervisor(
         stack.enter_context(channel)
         with other_end, _masking(signal.valid_signals()) as blocked:  # for both processes to inherit
             other_end.set_inheritable(True)
-            arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), " ".join(map(str, blocked))]
+            mask = " ".join(map(str, blocked))
+            arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
             stack.enter_context(subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False))  # noqa: S603
             stack.callback(channel.shutdown, socket.SHUT_RDWR)
             relayer = subprocess.Popen(  # noqa: S603
@@ -282,7 +317,7 @@ def _supervisor(
         yield channel, forward
 
 
-def _receive_report(channel: socket.socket) -> tuple[int, int, int]:
+def _receive_report(channel: socket.socket) -> tuple[int, int, bytes]:
     try:
         report = channel.recv(supervisor.REPORT.size)
     except ConnectionResetError:  # it left messages unread, which is reported once, ahead of what it has sent
@@ -298,7 +333,7 @@ def _run_directly(
     variables: Mapping[str, str],
     schedule: _Schedule,
     signals: socket.socket,
-    on_sigterm: Callable[[], None],
+    on_ending: Callable[[], None],
 ) -> int | None:
     """Do the same for the command's first process alone, on a system that cannot keep track of its descendants."""
     with subprocess.Popen(command, env=variables, close_fds=False) as child:  # noqa: S603  # the user's own command
@@ -313,7 +348,7 @@ def _run_directly(
             with suppress(TimeoutError):
                 (number,) = signals.recv(1)
                 if number == signal.SIGTERM:
-                    on_sigterm()
+                    on_ending()
                 if not _is_keystroke(number):
                     child.send_signal(number)
     return child.returncode

@@ -14,18 +14,11 @@ import time
 _SPREAD_S = 0.02  # systemd signals the processes of a service one by one
 
 
-def _sent_to_job() -> set[int]:
-    pending: set[int] = set(signal.sigpending())
-    # Suspending and resuming discard each other's pending signals. One that was overtaken must not be repeated.
-    job_control = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT}
-    return pending | job_control if pending & job_control else pending
-
-
 def _main() -> None:
     while numbers := os.read(0, 4096):
-        if not _sent_to_job().issuperset(numbers):
+        if not signal.sigpending().issuperset(numbers):
             time.sleep(_SPREAD_S)
-        for_job = _sent_to_job()
+        for_job = signal.sigpending()
         for number in numbers:
             signal.sigtimedwait([number], 0)  # it is no longer pending
             os.write(1, bytes([number, number in for_job]))

@@ -4,9 +4,18 @@ It is a process of its own so that it still acts when `kv-client` is suspended o
 the command's orphans, so that a process cannot escape by starting a new session or by losing its parent. The command
 needs no process group of its own then: it stays in that of `kv-client`, and uses the terminal like any other job.
 
-The arguments are the descriptor of a socket, the seconds between SIGTERM and SIGKILL, the signals that the command
-starts with blocked, and the command. The supervisor receives a `DEADLINE` first and after each renewal, and signals
-from `kvclient.cli.relay`. It sends `REPORT`s, and exits once no process is left.
+How the command's first process ends decides what happens to the others. A *daemon* is one in a session of its own.
+
+    the first process                            daemons         the rest
+    exits with 0                                 left running    waited for
+    exits with an error, or was told to stop     left running    stopped
+    dies of a signal                             stopped         stopped
+
+At the deadline, or if `kv-client` dies, all of them are stopped.
+
+The arguments are the descriptor of a socket, the seconds between SIGTERM and SIGKILL at the deadline, the same before
+it, the signals that the command starts with blocked, and the command. The supervisor receives a `DEADLINE` first and
+after each renewal, and signals from `kvclient.cli.relay`. It sends `REPORT`s.
 
 This file runs as a script, with all signals blocked. It imports little, because the lock is held while it starts.
 """
@@ -21,16 +30,39 @@ from contextlib import suppress
 
 DEADLINE = struct.Struct("d")
 """When to stop the command, in seconds on CLOCK_BOOTTIME."""
-REPORT = struct.Struct("iii")
-"""One of the following events, its value, and the pid of a suspended process."""
+REPORT = struct.Struct("ii256s")
+"""One of the following events, its value, and a text that is padded with zero bytes."""
 NOT_STARTED = 0  # with the errno
-SUSPENDED = 1  # with the signal
-EXITED = 2  # with the exit code, or minus N for signal N
-CUT_SHORT = 3
+FIRST_ENDED = 1  # and others remain; `kv-client` passes on the signals that it has had so far, and then SIGCHLD
+WARNING = 2  # with the text
+EXITED = 3  # with the exit code, or minus N for signal N
+CUT_SHORT = 4
 
 _PR_SET_CHILD_SUBREAPER = 36
 _CLOCK_CHECK_S = 0.1  # the timeout of `poll` stands still while the machine is suspended
 _KILL_INTERVAL_S = 0.01
+_SETTLE_S = 1.0  # after an exit, for a new daemon to start its session and a filter such as `tee` to finish
+_NAMED_MAX = 5
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # servers take SIGHUP and SIGQUIT for other requests
+
+
+class _Process:
+    """The status of a process at one moment, parsed from proc_pid_stat(5)."""
+
+    def __init__(self, stat: bytes) -> None:
+        head, _, tail = stat.rpartition(b")")  # the name may contain anything
+        pid, _, name = head.partition(b" (")
+        fields = tail.split()
+        self.pid = int(pid)
+        self.name = name.decode(errors="replace")
+        self.is_suspended = fields[0] == b"T"
+        self.parent = int(fields[1])
+        self.group = int(fields[2])
+        self.session = int(fields[3])
+        self._ignored_signals = int(fields[30])
+
+    def ignores(self, signal_number: int) -> bool:
+        return bool(self._ignored_signals & (1 << (signal_number - 1)))
 
 
 def adopt_orphans(*, is_enabled: bool) -> None:
@@ -63,9 +95,9 @@ def kill_descendants() -> None:
 
 def _signal_descendants(*signal_numbers: int) -> None:
     """Signal parents before their children, so that a script does not move on to its next line."""
-    for pid, _, _ in _descendants():
+    for process in _descendants():
         for number in signal_numbers:
-            _signal(pid, number)
+            _signal(process.pid, number)
 
 
 def _signal(pid: int, number: int) -> None:
@@ -73,32 +105,33 @@ def _signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def _descendants() -> list[tuple[int, int, int]]:
-    """Return the pid, parent and process group of each descendant of this process, parents first."""
-    children: dict[int, list[tuple[int, int, int]]] = {}
-    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
-        if status := _status(pid):
-            parent = int(status[1])
-            group = int(status[2])
-            children.setdefault(parent, []).append((pid, parent, group))
+def _descendants() -> list[_Process]:
+    """Return the descendants of this process, parents first."""
+    children: dict[int, list[_Process]] = {}
+    for process in _look_up([int(name) for name in os.listdir("/proc") if name.isdecimal()]):
+        children.setdefault(process.parent, []).append(process)
     descendants = children.pop(os.getpid(), [])
-    for pid, _, _ in descendants:
-        descendants += children.pop(pid, [])
+    for process in descendants:
+        descendants += children.pop(process.pid, [])
     return descendants
+
+
+def _children() -> list[_Process]:
+    return [process for process in _descendants() if process.parent == os.getpid()]
 
 
 def is_suspended(pid: int) -> bool:
     """Return whether a process is waiting for SIGCONT."""
-    return _status(pid)[:1] == [b"T"]
+    return any(process.is_suspended for process in _look_up([pid]))
 
 
-def _status(pid: int) -> list[bytes]:
-    """Return a process's state, parent, group and so on, as in proc_pid_stat(5), or nothing if it has ended."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as stat:
-            return stat.read().rpartition(b")")[2].split()  # the name before it may contain anything
-    except OSError:
-        return []
+def _look_up(pids: list[int]) -> list[_Process]:
+    """Return those of the processes that still exist."""
+    processes = []
+    for pid in pids:
+        with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as stat:
+            processes.append(_Process(stat.read()))
+    return processes
 
 
 def _reap() -> tuple[dict[int, int], bool]:
@@ -117,65 +150,129 @@ def _now() -> float:
 
 
 class _Job:
-    """The command's processes. Signals go to the first one and, once that has ended, to the orphans."""
+    """The command's processes, treated as the table above says.
 
-    def __init__(self, *, first: int, group: int) -> None:
+    Only the first process and, after it, the orphans get signals. A server thus stops its workers in its own way, and
+    any that it leaves behind become orphans in turn.
+    """
+
+    def __init__(self, channel: int, *, first: int, grace_s: float) -> None:
         self.exit_code: int | None = None
-        self.first = first
-        self._group = group
-        self._recipients: dict[int, set[int]] = {}  # by signal, the processes that have had its latest occurrence
-        self._fatal_signals: set[int] = {signal.SIGTERM}
+        self._channel = channel
+        self._first = first
+        self._grace_s = grace_s
+        self._group = os.getpgrp()
+        self._sessions = {os.getsid(0), first}  # the first process is no daemon, even if it starts a session
+        self._orphans: list[_Process] = []  # those that must end before the job does
+        self._was_told_to_stop = False
+        self._stopping: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
+        self._settled_at: float | None = None  # set when `kv-client` has answered FIRST_ENDED
+        self._kill_at: float | None = None
+        self._announced_action = ""
 
     def forward(self, number: int, *, is_for_job: bool) -> None:
         """Pass on a signal that `kv-client` got, unless it has reached its recipient already."""
-        if number == signal.SIGINT and number in self._recipients and self.exit_code is not None:
-            # A script's background jobs ignore Ctrl-C, however often it is sent.
-            number = signal.SIGTERM
-            is_for_job = False
-        reached = {pid for pid, _, group in _descendants() if group == self._group} if is_for_job else set()
-        self._recipients[number] = reached
-        self._deliver(number)
-
-    def is_running(self) -> bool:
-        """Reap the processes that have ended, and return whether any is left."""
-        exit_codes, has_children = _reap()
         if self.exit_code is None:
-            self.exit_code = exit_codes.get(self.first)
-        # A shell dies of a signal without passing it on, and the program that it was waiting for would keep the lock.
-        self._fatal_signals.update(-code for code in exit_codes.values() if code < 0)
-        for number in self._fatal_signals & self._recipients.keys():
-            self._deliver(number)
-        return has_children
-
-    def _deliver(self, number: int) -> None:
-        if self.exit_code is None:
-            targets = {self.first}
+            targets = {self._first}
+        elif is_for_job and self._settled_at is None:  # the first process has had it, and may have ended of it
+            targets = set()
         else:
-            targets = {pid for pid, parent, _ in _descendants() if parent == os.getpid()}
-        for pid in targets - self._recipients[number]:
+            targets = {child.pid for child in _children() if self._must_end(child)}
+        reached = {each.pid for each in _descendants() if each.group == self._group} if is_for_job else set()
+        if number in _STOP_SIGNALS:
+            self._was_told_to_stop = True
+            recipients = _look_up([*targets, *reached])
+            # A script's background jobs ignore Ctrl-C.
+            self._stopping.update(each.pid for each in recipients if not each.ignores(number))
+        for pid in targets - reached:
             _signal(pid, number)
-        self._recipients[number] |= targets
+
+    def turn_to_orphans(self) -> None:
+        """Begin to deal with the orphans, now that it is known which signals they have had."""
+        self._settled_at = _now() + (0 if self._died_of_signal else _SETTLE_S)
+
+    def advance(self) -> bool:
+        """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
+        exit_codes, has_children = _reap()
+        has_just_ended = self.exit_code is None and self._first in exit_codes
+        if has_just_ended:
+            self.exit_code = exit_codes[self._first]
+        if self.exit_code is None:
+            return True
+        if not has_children or self._are_only_daemons_left():
+            return False
+        if has_just_ended:
+            _report(self._channel, FIRST_ENDED)
+        if self._settled_at is not None and self._settled_at <= _now():
+            if self._must_stop:
+                self._stop_orphans()
+            else:
+                self._announce("waiting for")
+        return True
+
+    @property
+    def _died_of_signal(self) -> bool:
+        return self.exit_code is not None and self.exit_code < 0
+
+    @property
+    def _must_stop(self) -> bool:
+        return self.exit_code != 0 or self._was_told_to_stop
+
+    def _must_end(self, process: _Process) -> bool:
+        return process.session in self._sessions or self._died_of_signal
+
+    def _are_only_daemons_left(self) -> bool:
+        """Update `_orphans`. One that forks and exits during the search is not missed, since it is not reaped yet."""
+        if self._announced_action and not self._must_stop:  # this wait can take hours, and a search reads all of /proc
+            known = _look_up([orphan.pid for orphan in self._orphans])
+            if any(self._must_end(orphan) and orphan.parent == os.getpid() for orphan in known):
+                return False
+        children = _children()
+        self._orphans = [child for child in children if self._must_end(child)]
+        return bool(children) and not self._orphans  # /proc may hide the processes of other users
+
+    def _stop_orphans(self) -> None:
+        if self._kill_at is None:
+            self._kill_at = _now() + self._grace_s
+        is_overdue = self._kill_at <= _now()
+        if is_overdue:
+            self._announce("killing")
+        elif not self._was_told_to_stop:
+            self._announce("stopping")
+        for orphan in self._orphans:
+            if is_overdue:
+                _signal(orphan.pid, signal.SIGKILL)
+            elif orphan.pid not in self._stopping:
+                self._stopping.add(orphan.pid)
+                _signal(orphan.pid, signal.SIGTERM)
+                _signal(orphan.pid, signal.SIGCONT)
+
+    def _announce(self, action: str) -> None:
+        """Tell the user what is being done with the orphans, once for each action."""
+        if action == self._announced_action:
+            return
+        self._announced_action = action
+        names = ", ".join(f"{orphan.name} (pid {orphan.pid})" for orphan in self._orphans[:_NAMED_MAX])
+        if len(self._orphans) > _NAMED_MAX:
+            names += f" and {len(self._orphans) - _NAMED_MAX} more"
+        _report(self._channel, WARNING, text=f"the command has ended; {action} the processes that it left: {names}")
 
 
-def _start(channel: int, command: list[str], blocked: list[int]) -> _Job:
+def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: float) -> _Job:
     """Start the command in this process's group, and leave that, out of reach of a SIGSTOP or SIGKILL for the job."""
-    import ctypes  # noqa: PLC0415
-
     adopt_orphans(is_enabled=True)
     gate, gate_opener = os.pipe()
-    if (child := os.fork()) == 0:
+    child = os.fork()
+    if child == 0:
         try:
             os.close(gate_opener)
             os.read(gate, 1)
-            _restore_signals()
+            restore_signals()
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-            arguments = (ctypes.c_char_p * (len(command) + 1))(*map(os.fsencode, command))
-            # Unlike `os.execvp`, this runs a script that lacks a #! line, as a shell does.
-            ctypes.CDLL(None, use_errno=True).execvp(arguments[0], arguments)
-            _report(channel, NOT_STARTED, ctypes.get_errno())
+            _report(channel, NOT_STARTED, execute([os.fsencode(argument) for argument in command]))
         finally:
             os._exit(1)
-    job = _Job(first=child, group=os.getpgrp())
+    job = _Job(channel, first=child, grace_s=grace_s)
     os.setsid()
     for number in signal.sigpending():  # sent to the job, perhaps before the child existed
         os.kill(child, number)
@@ -184,7 +281,16 @@ def _start(channel: int, command: list[str], blocked: list[int]) -> _Job:
     return job
 
 
-def _restore_signals() -> None:
+def execute(command: list[bytes]) -> int:
+    """Replace this process with a command, or return the errno. Unlike `os.execvp`, run a script without a #! line."""
+    import ctypes  # noqa: PLC0415
+
+    arguments = (ctypes.c_char_p * (len(command) + 1))(*command)
+    ctypes.CDLL(None, use_errno=True).execvp(arguments[0], arguments)
+    return ctypes.get_errno()
+
+
+def restore_signals() -> None:
     """Undo what Python does to signals when it starts."""
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
@@ -192,18 +298,18 @@ def _restore_signals() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def _restore_locale() -> None:
-    """Set LC_CTYPE as `kv-client` got it. Python changes it in the C locale, which cron jobs have (PEP 538)."""
-    with suppress(OSError), open(f"/proc/{os.getppid()}/environ", "rb") as original:
+def restore_locale(pid: int) -> None:
+    """Set LC_CTYPE as the process `pid` got it. Python changes it in the C locale, which cron jobs have (PEP 538)."""
+    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as original:
         os.unsetenv("LC_CTYPE")
         for variable in original.read().split(b"\0"):
             if variable.startswith(b"LC_CTYPE="):
                 os.putenv(*variable.split(b"=", 1))
 
 
-def _report(channel: int, event: int, value: int = 0, pid: int = 0) -> None:
+def _report(channel: int, event: int, value: int = 0, *, text: str = "") -> None:
     with suppress(ConnectionError, BlockingIOError):  # `kv-client` is dead or suspended
-        os.write(channel, REPORT.pack(event, value, pid))
+        os.write(channel, REPORT.pack(event, value, text.encode()))
 
 
 def _receive(channel: int) -> bytes:
@@ -222,20 +328,21 @@ def _follow(job: _Job, channel: int, stop_at: float) -> float | None:
     inputs = select.poll()
     inputs.register(channel, select.POLLIN)
     inputs.register(wakeups, select.POLLIN)
-    while job.is_running():
-        if (left_s := stop_at - _now()) <= 0:
+    while job.advance():
+        left_s = stop_at - _now()
+        if left_s <= 0:
             return stop_at
-        with suppress(ChildProcessError):  # the child has just ended
-            scope = (os.P_PID, job.first) if job.exit_code is None else (os.P_ALL, 0)
-            if suspension := os.waitid(*scope, os.WSTOPPED | os.WNOHANG):
-                _report(channel, SUSPENDED, suspension.si_status, suspension.si_pid)
         for descriptor, _ in inputs.poll(1000 * min(left_s, _CLOCK_CHECK_S)):
             if descriptor == wakeups:
                 os.read(wakeups, 4096)
-            elif not (message := _receive(channel)):  # the lease will expire
+                continue
+            message = _receive(channel)
+            if not message:  # the lease will expire
                 return min(stop_at, _now())
-            elif len(message) == DEADLINE.size:
+            if len(message) == DEADLINE.size:
                 (stop_at,) = DEADLINE.unpack(message)
+            elif message[0] == signal.SIGCHLD:
+                job.turn_to_orphans()
             else:
                 job.forward(message[0], is_for_job=bool(message[1]))
     return None
@@ -244,7 +351,8 @@ def _follow(job: _Job, channel: int, stop_at: float) -> float | None:
 def _main() -> None:
     channel = int(sys.argv[1])
     notice_s = float(sys.argv[2])
-    blocked = [int(each) for each in sys.argv[3].split()]
+    grace_s = float(sys.argv[3])
+    blocked = [int(each) for each in sys.argv[4].split()]
     message = _receive(channel)
     stop_at = DEADLINE.unpack(message)[0] if message else 0.0
     if stop_at <= _now():
@@ -252,9 +360,10 @@ def _main() -> None:
         return
     os.set_inheritable(channel, False)  # these take no keywords
     os.set_blocking(channel, False)
-    _restore_locale()
-    job = _start(channel, sys.argv[4:], blocked)
-    if (due_at := _follow(job, channel, stop_at)) is None:
+    restore_locale(os.getppid())
+    job = _start(channel, sys.argv[5:], blocked=blocked, grace_s=grace_s)
+    due_at = _follow(job, channel, stop_at)
+    if due_at is None:
         assert job.exit_code is not None, "the first process is one of the children"
         _report(channel, EXITED, job.exit_code)
     else:

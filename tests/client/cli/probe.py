@@ -9,22 +9,7 @@ import resource
 import select
 import signal
 
-_NAMES = (
-    "HUP",
-    "INT",
-    "QUIT",
-    "ABRT",
-    "USR1",
-    "USR2",
-    "PIPE",
-    "ALRM",
-    "TERM",
-    "TSTP",
-    "TTIN",
-    "TTOU",
-    "WINCH",
-    "RTMIN",
-)
+_NAMES = ("HUP", "INT", "QUIT", "ABRT", "USR1", "USR2", "PIPE", "ALRM", "TERM", "WINCH", "RTMIN")
 SIGNALS = [int(getattr(signal, f"SIG{name}")) for name in _NAMES]
 MARKER = int(signal.SIGRTMAX)
 

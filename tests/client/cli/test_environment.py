@@ -1,7 +1,6 @@
 """`kv-client exec`."""
 
 import os
-import sys
 
 import pytest
 from kvclient import Client
@@ -13,12 +12,7 @@ def variables(monkeypatch) -> dict[str, str]:
     """Collect the variables that `exec` sets, and keep it from replacing this process."""
     changed: dict[str, str] = {}
 
-    def record(_program, _arguments, environment):
-        changed.update(environment.items() - os.environ.items())
-        sys.exit(0)
-
-    monkeypatch.setattr(os, "execvpe", record)
-    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("kvclient.cli.environment.replace_process", lambda _command, added: changed.update(added))
     return changed
 
 

@@ -1,16 +1,19 @@
-"""The commands that run a program while they hold something: none of its processes outlasts the hold."""
+"""The commands that run a program while they hold something: the hold and its work end together."""
 
 import fcntl
 import os
+import re
 import select
 import shlex
 import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
 import psutil
@@ -28,6 +31,11 @@ from tests.waiting import WAIT_S, block_until
 HOLDERS = {"lock": ["lock", "x"], "elect": ["elect", "x", "me"], "group": ["group", "join", "--id", "a", "x", "me"]}
 SHORT_TTL_S = 6  # for tests that wait for a renewal or an expiry
 LONG_TTL_S = 600
+
+
+def with_grace(grace_s: float) -> list[str]:
+    """Return `COMMAND` with another time between SIGTERM and SIGKILL."""
+    return [sys.executable, "-c", f"from kvclient.cli import main, processes; processes._GRACE_S = {grace_s}; main()"]
 
 
 @pytest.fixture
@@ -56,9 +64,9 @@ def environment(cluster, tmp_path):
 def start_job(environment, tmp_path):
     """Return a function that runs `job` from a shell under `kv-client`, in a new session, and waits for its start."""
 
-    def start_job(holder: str, ttl_s: int) -> subprocess.Popen[str]:
+    def start_job(holder: str, ttl_s: int, *, grace_s: float = LONG_TTL_S) -> subprocess.Popen[str]:
         script = f"{shlex.join([sys.executable, '-S', job.__file__, str(tmp_path / 'resource')])}; exit $?"
-        command = [*COMMAND, *HOLDERS[holder], "--ttl", str(ttl_s), "--", "sh", "-c", script]
+        command = [*with_grace(grace_s), *HOLDERS[holder], "--ttl", str(ttl_s), "--", "sh", "-c", script]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         process = stack.enter_context(
             subprocess.Popen(command, env=environment, text=True, start_new_session=True, **pipes)
@@ -78,6 +86,16 @@ def is_job_running(directory: Path) -> bool:
             fcntl.flock(resource, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
+    return False
+
+
+def wait_until_suspended(pid: int) -> None:
+    block_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+
+
+def is_alive(pid: int) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False
 
 
@@ -159,7 +177,7 @@ def test_command_of_a_replaced_member_runs_on_and_is_listed_again(start_job, cli
 
 
 @pytest.mark.slow
-def test_orphans_that_resist_sigterm_keep_the_lock_until_it_is_lost(start_job, client, tmp_path):
+def test_grace_period_ends_when_the_lock_is_lost(start_job, client, tmp_path):
     process = start_job("lock", SHORT_TTL_S)
     process.terminate()
     client.put("timer", "", ttl=SHORT_TTL_S)
@@ -171,11 +189,20 @@ def test_orphans_that_resist_sigterm_keep_the_lock_until_it_is_lost(start_job, c
     assert not is_job_running(tmp_path)
 
 
+@pytest.mark.slow
+def test_orphans_that_resist_sigterm_are_killed_before_the_release(start_job, client, tmp_path):
+    process = start_job("lock", LONG_TTL_S, grace_s=0.2)
+    process.terminate()
+    wait_for_release(client)
+    assert not is_job_running(tmp_path)
+    assert process.wait(WAIT_S) == -signal.SIGTERM
+
+
 # While the lease is healthy, a command behaves as it does alone.
 
 
 def under(holder: str) -> list[str]:
-    return [*COMMAND, *HOLDERS[holder], "--ttl", str(LONG_TTL_S), "--"]
+    return [*with_grace(LONG_TTL_S), *HOLDERS[holder], "--ttl", str(LONG_TTL_S), "--"]
 
 
 @pytest.fixture
@@ -211,11 +238,14 @@ def read_line(process: subprocess.Popen[bytes]) -> str:
         '"$@" yes | head -1; echo ${PIPESTATUS[0]}',
     ],
 )
-def test_command_starts_as_it_does_alone(start, script):
+def test_command_starts_as_it_does_alone(start, client, script):
     def output(*wrapper: str) -> bytes:
         return start("bash", "-c", script, "bash", *wrapper).communicate(timeout=WAIT_S)[0]
 
-    assert output(*under("lock")) == output("env")
+    client.put("app/kv_setting", "1")
+    alone = output("env")
+    assert output(*under("lock")) == alone
+    assert output(*COMMAND, "exec", "--prefix", "app/", "--") == alone
 
 
 def signal_history(start, wrapper: list[str], seed: int) -> list[object]:
@@ -237,11 +267,10 @@ def signal_history(start, wrapper: list[str], seed: int) -> list[object]:
     tell("child")
 
     send, number = rng.choice([os.kill, os.killpg]), rng.choice([signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU])
-    tell(f"default {number}")
-    send(process.pid, number)
-    block_until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_STOPPED)
+    os.killpg(process.pid, number)
+    wait_until_suspended(process.pid)
     seen.append(os.waitid(os.P_PID, process.pid, os.WSTOPPED).si_status)
-    send(process.pid, signal.SIGCONT)
+    os.killpg(process.pid, signal.SIGCONT)
 
     match seed % 3:
         case 0:
@@ -270,15 +299,16 @@ def test_signals_and_exit_status_are_as_without_the_wrapper(start, client, seed)
 @pytest.mark.parametrize(
     "script", ['"$@"; :', '("$@"; :); :', 'setsid "$@"; :', 'exec 3<&0; "$@" <&3 & wait', 'setsid -f "$@"; sleep 600']
 )
-def test_orphan_gets_the_signal_once_and_keeps_the_lock_until_it_ends(start, client, script, send, number):
+def test_orphan_gets_sigterm_once_and_keeps_the_lock_until_it_ends(start, client, script, send, number):
     process = start(*under("lock"), "sh", "-c", script, "sh", sys.executable, "-S", probe.__file__)
     read_line(process)
     family = {each.pid for each in psutil.Process(process.pid).children(recursive=True)}
     send(process.pid, number)
-    assert read_line(process) == str(number)
+    lines = (line for line in iter(partial(read_line, process), "") if not line.startswith("kv-client:"))
+    assert next(lines) == str(signal.SIGTERM)
     block_until(lambda: all(each.info["name"] != "sh" for each in psutil.process_iter(["name"]) if each.pid in family))
     process.send_signal(probe.MARKER)
-    assert read_line(process) == str(probe.MARKER)
+    assert next(lines) == str(probe.MARKER)
     assert client.lock("x").locked()
     signals_of_child = [int(number)] if send is os.killpg and "setsid" not in script else []
     assert process.communicate(b"child\nexit 0\n", WAIT_S)[0].decode() == f"{signals_of_child}\nok\n"
@@ -363,6 +393,14 @@ class Terminal:
             self._unread += os.read(self._descriptor, 4096).decode()
         self._unread = self._unread.partition(expect)[2]
 
+    def suspend_job(self) -> None:
+        """Press Ctrl-Z. The shell prompts once its own child is suspended, when the others may still read input."""
+        leader = psutil.Process(os.tcgetpgrp(self._descriptor))
+        self.type("\x1a", expect="[148]")
+        for child in leader.children():
+            for process in child.children(recursive=True):
+                wait_until_suspended(process.pid)
+
 
 @pytest.fixture
 def terminal(environment):
@@ -382,7 +420,6 @@ def test_command_uses_the_terminal_like_any_job(terminal, client, tmp_path):
     (program := tmp_path / "program.py").write_text(
         "import os, signal\n"
         "signal.signal(signal.SIGINT, lambda *_: os.write(1, b'interrupted'))\n"
-        f"print(os.getpid(), file=open({str(tmp_path / 'pid')!r}, 'w'), flush=True)\n"
         "print('ready')\n"
         "for line in open('/dev/tty'):\n"
         "    if line == 'give in\\n':\n"
@@ -394,8 +431,7 @@ def test_command_uses_the_terminal_like_any_job(terminal, client, tmp_path):
     terminal.type("one\n", expect="ONE")
     for _ in range(2):  # a command that handles Ctrl-C goes on, and keeps the lock
         terminal.type("\x03", expect="interrupted")
-    terminal.type("\x1a", expect="[148]")
-    assert psutil.Process(int((tmp_path / "pid").read_text())).status() == psutil.STATUS_STOPPED
+    terminal.suspend_job()
     terminal.type("fg\n", expect="program.py")
     terminal.type("give in\n", expect="GIVE IN")
     assert client.lock("x").locked()
@@ -425,28 +461,132 @@ def test_ctrl_c_ends_a_shell_loop(terminal, client, tmp_path, arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapper", [[], under("lock")], ids=["alone", "wrapped"])
-def test_command_decides_what_keys_mean_and_when_it_is_suspended(terminal, wrapper):
+def test_command_decides_what_keys_mean(terminal, wrapper):
     terminal.type(shlex.join([*wrapper, sys.executable, "-S", probe.__file__]) + "\n", expect="ignored")
-    for key, number in {"\x03": signal.SIGINT, "\x1c": signal.SIGQUIT, "\x1a": signal.SIGTSTP}.items():
+    for key, number in {"\x03": signal.SIGINT, "\x1c": signal.SIGQUIT}.items():
         terminal.type(key, expect=f"{number}\r")
-    terminal.type(f"default {signal.SIGTSTP}\n", expect="ok")
-    terminal.type(f"raise {signal.SIGTSTP}\n", expect="[148]")
+    terminal.suspend_job()
     terminal.type("fg\n", expect="probe.py")
     terminal.type("exit 7\n", expect="[7]")
 
 
 @pytest.mark.slow
-def test_repeated_ctrl_c_ends_the_background_jobs_of_a_script(start):
+def test_ctrl_c_ends_the_background_jobs_of_a_script(start):
     process = start(*under("lock"), "sh", "-c", "(echo started; exec sleep 600) & wait")
     read_line(process)
-    block_until(lambda: os.killpg(process.pid, signal.SIGINT) or process.poll() is not None)
-    assert process.returncode == -signal.SIGINT
+    os.killpg(process.pid, signal.SIGINT)
+    assert process.wait(WAIT_S) == -signal.SIGINT
 
 
 @pytest.mark.slow
 def test_job_with_orphans_is_suspended_once(terminal):
     script = "(sleep 600 &); (sleep 600 &); echo $((6 * 7))up; read line; kill 0"
     terminal.type(shlex.join([*under("lock"), "sh", "-c", script]) + "\n", expect="42up")
-    terminal.type("\x1a", expect="[148]")
+    terminal.suspend_job()
     terminal.type("fg\n", expect="kill 0")
     terminal.type("\n", expect="[143]")
+
+
+@pytest.mark.slow
+def test_suspending_a_job_without_a_terminal_always_suspends_its_renewals(start):
+    process = start(*under("lock"), "cat")
+    for number in [signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU] * 17:
+        process.stdin.write(b"running\n")
+        assert read_line(process) == "running"
+        os.killpg(process.pid, number)
+        wait_until_suspended(process.pid)
+        os.killpg(process.pid, signal.SIGCONT)
+
+
+# What becomes of the other processes when the first one ends.
+
+FAMILY = """
+import os, signal, subprocess, sys
+if sys.argv[1] == "own session":
+    os.setsid()
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+options = [{}, {"process_group": 0}, {"start_new_session": True}]
+print(os.getpid(), *(subprocess.Popen(["sleep", "600"], **each).pid for each in options), flush=True)
+os._exit(int(input()))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("holder", "session"), [("lock", "same session"), ("group", "own session")])
+@pytest.mark.parametrize("ending", ["success", "error", "told to stop", "killed"])
+def test_end_of_the_first_process_decides_about_the_others(start, client, holder, session, ending):
+    process = start(*under(holder), sys.executable, "-S", "-c", FAMILY, session)
+    first, *workers, daemon = map(int, read_line(process).split())
+    match ending:
+        case "success":
+            process.stdin.write(b"0\n")
+        case "error":
+            process.stdin.write(b"7\n")
+        case "told to stop":
+            process.terminate()
+        case "killed":
+            os.kill(first, signal.SIGKILL)
+    if ending != "told to stop":
+        named = set(map(int, re.findall(r"\d+", read_line(process))))
+        assert named == ({*workers, daemon} if ending == "killed" else {*workers})
+    if ending == "success":
+        if holder == "group":
+            wait_for_release(client)
+        for worker in workers:
+            assert client.lock("x").locked() == (holder == "lock")
+            assert is_alive(worker)
+            os.kill(worker, signal.SIGKILL)
+    assert process.wait(WAIT_S) == {"error": 7, "killed": -signal.SIGKILL}.get(ending, 0)
+    assert not any(map(is_alive, workers))
+    assert is_alive(daemon) == (ending != "killed")
+    wait_for_release(client)
+
+
+@pytest.mark.slow
+def test_process_that_becomes_a_daemon_late_is_no_longer_waited_for(start):
+    process = start(*under("lock"), "sh", "-c", "exec 3<&0; (read line <&3; exec setsid sleep 600) & echo $!")
+    daemon = read_line(process)
+    assert daemon in read_line(process)
+    process.stdin.write(b"\n")
+    assert process.wait(WAIT_S) == 0
+    assert is_alive(int(daemon))
+
+
+@pytest.mark.slow
+def test_cleanup_after_ctrl_c_is_not_cut_short_by_sigterm(start):
+    script = '(trap "" INT; echo $BASHPID; exec sleep 600) & read line; env --default-signal "$@" <&0 & wait'
+    process = start(*under("lock"), "bash", "-c", script, "bash", sys.executable, "-S", probe.__file__)
+    ignorer = int(read_line(process))
+    process.stdin.write(b"\n")
+    read_line(process)
+    os.killpg(process.pid, signal.SIGINT)
+    assert read_line(process) == str(signal.SIGINT)
+    block_until(lambda: not is_alive(ignorer))
+    process.send_signal(probe.MARKER)
+    assert read_line(process) == str(probe.MARKER)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("holder", ["elect", "group"])
+def test_idle_pool_of_a_killed_server_does_not_keep_its_place(start, client, holder):
+    server = (
+        "import concurrent.futures, signal\n"
+        "pool = concurrent.futures.ProcessPoolExecutor(2)\n"
+        "pool.submit(int).result()\n"
+        "signal.raise_signal(signal.SIGKILL)\n"
+    )
+    process = start(*under(holder), sys.executable, "-c", server)
+    process.communicate(timeout=WAIT_S)  # the workers share the pipe
+    assert process.returncode == -signal.SIGKILL
+    wait_for_release(client)
+
+
+@pytest.mark.slow
+def test_gpg_agent_runs_on_without_the_lock(start, client):
+    with TemporaryDirectory() as home:  # the path of the agent's socket must be short
+        Path(home, "gpg-agent.conf").write_text("s2k-count 65536\n")  # spares the agent a calibration
+        options = ["--homedir", home, "--batch", "--passphrase", "secret", "--output", "dump.gpg"]
+        assert start(*under("lock"), "gpg", *options, "--symmetric", __file__).wait(WAIT_S) == 0
+        assert not client.lock("x").locked()
+        (agent,) = (each for each in psutil.process_iter(["cmdline"]) if home in (each.info["cmdline"] or ()))
+        agent.kill()

@@ -139,7 +139,8 @@ class DataDirectory:
             logger.warning("any user can replace files in the data directory; run chmod o-w", extra={"path": self.path})
         for path in self.path.iterdir():
             try:
-                if path.name.startswith(_OWN_PREFIXES) and not path.is_symlink() and path.stat().st_mode & 0o077:
+                is_own_file = path.name.startswith(_OWN_PREFIXES) and not path.is_symlink()
+                if is_own_file and path.stat().st_mode & 0o077:
                     path.chmod(0o700 if path.is_dir() else 0o600)
             except OSError as error:  # the file belongs to another user, or the file system has no modes
                 logger.warning("cannot make a file private", extra={"path": path, "reason": error.strerror})

@@ -198,7 +198,7 @@ class AcceptorLog(ABC):
 
     @abstractmethod
     def _commit_truncation(self, first_slot: Slot) -> None:
-        """Replace the records that only the slots below `first_slot` need by a summary, also in the index."""
+        """Delete the records that no slot from `first_slot` on needs, store their summary, and update the index."""
 
     @abstractmethod
     def _commit_cluster_info(self, meta: LogMetadata) -> None:

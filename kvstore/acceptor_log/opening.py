@@ -172,7 +172,8 @@ def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mar
             in_database=f"chain hash {hash_at_mark.hex()}",
         )
     highest = index.slots.end - 1
-    if index.promised < mark.promised or highest < mark.highest_slot or truncated_prefix.first_slot < mark.first_slot:
+    has_lost_votes = index.promised < mark.promised or highest < mark.highest_slot
+    if has_lost_votes or truncated_prefix.first_slot < mark.first_slot:
         raise LogIntegrityError(
             "the promise or slot range is behind the mark",
             in_mark=f"promised {mark.promised}, slots {mark.first_slot} to {mark.highest_slot}",
@@ -228,10 +229,14 @@ def is_log_unused(directory: Path) -> bool:
         return False
     data = DataDirectory(directory)
     mark = _try_read_mark(data.high_water)
-    if mark is None or mark.cluster_id is not None or mark.sequence or (data.path / _RESET_FILE).exists():
+    if mark is None or (data.path / _RESET_FILE).exists():
+        return False
+    if mark.cluster_id is not None or mark.sequence:
         return False
     meta = try_read_meta(data.acceptor_db)
-    return meta is not None and _owner(meta.identity) == _owner(mark) and not (meta.cluster_info or meta.replaced_log)
+    if meta is None or _owner(meta.identity) != _owner(mark):
+        return False
+    return meta.cluster_info is None and meta.replaced_log is None
 
 
 def reassign_unused_log(directory: Path, *, node_id: NodeId) -> None:
@@ -276,9 +281,10 @@ def build_reset_meta(
     if any((source.node_id, source.storage_id) != (node_id, sources[0].storage_id) for source in sources):
         return None
     cluster = None if meta is None else meta.cluster_info
-    if meta is not None and meta.replaced_log is not None and meta.replaced_log.was_member and cluster is None:
+    earlier_log = None if meta is None else meta.replaced_log
+    if earlier_log is not None and earlier_log.was_member and cluster is None:
         # A second reset before the node has finished rejoining: the cluster may know it by either storage id.
-        replaced_log = replace(meta.replaced_log, storage_ids=(*meta.replaced_log.storage_ids, sources[0].storage_id))
+        replaced_log = replace(earlier_log, storage_ids=(*earlier_log.storage_ids, sources[0].storage_id))
     else:
         cluster_id = max(source.cluster_id or b"" for source in sources)  # empty only if no source has one
         replaced_log = ReplacedLog(

@@ -87,7 +87,7 @@ class DiskSpace:
         self._failed_at = -inf
         self._retry_s = 0.0
         self._start_bytes = _START_BYTES  # the free space that allows a start at once
-        self._retry_bytes: float = inf  # the free space that allows one `_retry_s` after a failure
+        self._retry_bytes: float = inf  # the free space that allows a start `_retry_s` after a failure
 
     @property
     def available_bytes(self) -> int:
@@ -100,7 +100,7 @@ class DiskSpace:
         return self.available_bytes - self._free_min_bytes
 
     def check(self) -> str | None:
-        """Return why a running node is low on space, if it is, and allocate or release the reserve. Call this often."""
+        """Allocate or release the reserve, and return why the node is low on space, or None. Call this often."""
         usage = self._volume.usage()
         available_bytes = usage.free_bytes + usage.reserve_bytes
         needed_bytes = self._free_min_bytes * (_HYSTERESIS if self._is_low else 1)
@@ -116,8 +116,9 @@ class DiskSpace:
             )
         if usage.free_inodes < _INODES_MIN:
             return f"low disk space: {usage.free_inodes} inodes free, {_INODES_MIN} needed"
-        # The file itself must not take one of the needed inodes.
-        if not usage.reserve_bytes and usage.free_bytes >= 2 * self._reserve_bytes and usage.free_inodes > _INODES_MIN:
+        # The reserve file must not take one of the needed inodes.
+        has_room_for_reserve = usage.free_bytes >= 2 * self._reserve_bytes and usage.free_inodes > _INODES_MIN
+        if has_room_for_reserve and not usage.reserve_bytes:
             self._volume.set_reserve(self._reserve_bytes)
         return None
 
@@ -131,17 +132,18 @@ class DiskSpace:
         """Record that the node has closed its databases because a write found the disk full.
 
         Closing frees some space, and recovery repeats the write, so starting again on the same free space could loop.
-        The node therefore waits for more. Only if it has just released the reserve, or the disk does not look full, it
-        also tries again after a pause, which doubles with each failure.
+        The node therefore waits for more space. There are two exceptions: it has just released the reserve, or the disk
+        does not look full. Then it tries again after a pause, which doubles with each failure.
         """
         is_repeated = now - self._failed_at < 2 * _RETRY_S_MAX
         self._retry_s = min(max(2 * self._retry_s, 1.0), _RETRY_S_MAX) if is_repeated else 0.0
         self._failed_at = now
-        self._retry_bytes = _START_BYTES if self.release_reserve() else max(self._free_min_bytes, _RESERVE_BYTES_MAX)
+        had_reserve = self.release_reserve()
+        self._retry_bytes = _START_BYTES if had_reserve else max(self._free_min_bytes, _RESERVE_BYTES_MAX)
         self._start_bytes = self._volume.usage().free_bytes + _START_BYTES
 
     def reason_not_to_start(self, now: float) -> str | None:
-        """Return why the node cannot open its databases yet, if it cannot."""
+        """Return why the node cannot open its databases yet, or None if it can."""
         if self._volume.usage().free_bytes < _START_BYTES:
             self.release_reserve()
         usage = self._volume.usage()

@@ -226,7 +226,7 @@ class SqliteAcceptorLog(AcceptorLog):
     def _begin_incarnation(self) -> None:
         self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
-        with self._transaction():  # its sync also covers the commits of a process that was killed before their own
+        with self._transaction():  # this sync also covers the commits that a killed process left unsynced
             write_identity(self._connection, self._meta.identity)
         schema.defer_syncs(self._connection)
         self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
@@ -299,10 +299,12 @@ class SqliteAcceptorLog(AcceptorLog):
                 schema.clear_scratch_file(path)
                 raise self._write_error(error) from error
             copy.chmod(0o600)
-            old, self._connection = self._connection, replace_database(copy, path, reopen=lambda: schema.connect(path))
+            old = self._connection
+            self._connection = replace_database(copy, path, reopen=lambda: schema.connect(path))
             self._replaced_connections.append(old)
             self._lock_checkpoints()
-            old_wal_fd, self._wal_fd = self._wal_fd, os.open(self.directory.acceptor_db_wal, os.O_RDWR)
+            old_wal_fd = self._wal_fd
+            self._wal_fd = os.open(self.directory.acceptor_db_wal, os.O_RDWR)
             os.close(old_wal_fd)
             restart_wal(self._connection)
             schema.defer_syncs(self._connection)

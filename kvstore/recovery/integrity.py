@@ -102,12 +102,13 @@ async def scrub(state_db: Path, read_decided: ReadDecided, status: Callable[[], 
 
 
 async def _verify_log(read_decided: ReadDecided, status: Callable[[], Status]) -> None:
-    start = Slot(0)
+    start = status().first_slot
     end = status().decided_end
-    while (start := max(start, status().first_slot)) < end:  # the log may be truncated meanwhile
+    while start < end:
         entries = await read_decided(start, end, _LOG_READ_BYTES)  # which verifies each record's checksum
         start = Slot(entries[-1].slot + 1 if entries else start + 1)
         await asyncio.sleep(_LOG_READ_PAUSE_S)
+        start = max(start, status().first_slot)  # the log may have been truncated meanwhile
 
 
 class _OpenFailed(StateFailed):

@@ -108,7 +108,8 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
         if not error.is_corruption:
             raise
         _check_replaceable(directory, error, has_peers=has_peers)
-        if not reset_log(directory, node_id=node_id):
+        was_reset = reset_log(directory, node_id=node_id)
+        if not was_reset:
             reason = "the node's identity is lost too"
             remedy = "use --join and --replace with an empty directory"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
@@ -129,7 +130,10 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     data = DataDirectory(directory)
     meta = _try_read_log_metadata(data)
     is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.acceptor_id_of(node_id) is None
-    if is_removed and reset_log(directory, node_id=node_id):
+    if not is_removed:
+        return
+    was_reset = reset_log(directory, node_id=node_id)
+    if was_reset:
         logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
 
 
@@ -147,9 +151,8 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         has_peers = len(configuration.storage_ids) > 1
         # Count learners that await promotion as voters: this node may not know that they were promoted.
         voters = len(configuration.voters + configuration.promoting)
-        is_needed_for_quorum = (
-            configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
-        )
+        is_voter = configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters
+        is_needed_for_quorum = is_voter and voters - 1 <= voters // 2
         if has_peers and is_needed_for_quorum:
             reason = "there is no quorum without it"
             remedy = "run kv-admin force-new-cluster on another node"
@@ -291,7 +294,7 @@ def recover_replica(
     """Build a replica from its acceptor log and its state.
 
     Args:
-        log: The open log of a bootstrapped cluster. It gets the records that the state has carried for it.
+        log: The open log of a bootstrapped cluster. Its `missing_records` are appended to it.
         paxos_config: Consensus settings. The acceptor id and `reconfig_delay_slots` (how many slots later a decided
             configuration takes effect) are taken from the log.
         replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.
@@ -350,7 +353,10 @@ def _encode_unlogged(record: AcceptRecord | LearnRecord) -> bytes:
 
 
 def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, ...]:
-    """Return the records that the state has carried and the log lacks. They are learned, as no vote was ever sent."""
+    """Return the records that were committed with the state, but that a crash kept from reaching the log.
+
+    They come back as learned values and not as votes, because the node never reported a vote for them.
+    """
     first_slot, _ = log.slot_range
     return tuple(
         LearnRecord(Slot(slot), Ballot._make(_BALLOT.unpack_from(record)), decode_value(record[_BALLOT.size :]))
@@ -360,12 +366,19 @@ def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, 
 
 
 def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterClock | None) -> Downtime | None:
-    """Find the last batch in the log of a sole voter, whose every vote is a decision, if it says when it was made."""
+    """Return how to measure the time since a sole voter's last batch, or None if that batch has no usable time.
+
+    Every vote of a sole voter is a decision, so the last batch in its log counts even if it is not applied yet.
+    """
+    if clock is None:
+        return None
     end = max(durable.accepted, default=durable.decided_end - 1) + 1
     for slot in reversed(range(durable.first_slot, end)):
-        if clock is None or not (entries := log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)):
+        entries = log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)
+        if not entries:
             return None
-        if isinstance(value := entries[0].value, Payload):
+        value = entries[0].value
+        if isinstance(value, Payload):
             origin = decode_batch(value.data).origin
             is_own = origin.acceptor_id == log.acceptor_id and origin.uptime_ms > 0
             return Downtime(slot + 1, partial(clock.since_ms, origin)) if is_own else None

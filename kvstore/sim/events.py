@@ -54,7 +54,7 @@ Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockR
 
 
 def grant_in(entry: Entry) -> LeaseGrantRequest:
-    """Return the grant that an entry is or starts with. Its id is 0 if there is none."""
+    """Return an entry's lease grant, which may be the first operation of a transaction. Its id is 0 if none exists."""
     return entry.txn.success[0].request_lease_grant if entry.txn.success else entry.lease_grant
 
 
@@ -77,7 +77,7 @@ class Attempt:
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """An `Attempt` as its node receives it. `respond` is called at most once. `user` is as in a certificate."""
+    """An `Attempt` as its node receives it. `respond` is called at most once. `user` is the sender's name."""
 
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
     respond: Callable[[Reply], None]

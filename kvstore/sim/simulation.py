@@ -144,7 +144,8 @@ class Simulation:
             idle_since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
             leases_deadline = idle_since + config.lease_expiry_timeout_s(LEASE_TTL_S)
             recovery_starts_at = leases_deadline
-            if (active := self.world.state_checker.leases.active) and next_event_at > leases_deadline:
+            active = self.world.state_checker.leases.active
+            if active and next_event_at > leases_deadline:
                 self.world.invariant_tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {idle_since:.6f} s"
                 )

@@ -127,7 +127,7 @@ class SimulationConfig:
 
 
 class _AllowedFaults(NamedTuple):
-    """The kinds of faults that a run may have. Every run has common ones, and only some have the others."""
+    """The kinds of faults that a run may have. Every run draws `common` faults, and only some the other kinds."""
 
     common: tuple[FaultKind, ...]
     membership: tuple[FaultKind, ...]
@@ -161,7 +161,8 @@ def _add_rare_faults(
     plan = config.plan
     if changes_members:
         plan += draw(kinds=allowed.membership, count=rng.randint(5, 10), first_id=len(plan) + 1)
-    if allowed.corruption and (membership_profile or not allowed.common or rng.random() < _CORRUPTION_CHANCE):
+    always_corrupts = membership_profile or not allowed.common
+    if allowed.corruption and (always_corrupts or rng.random() < _CORRUPTION_CHANCE):
         count = rng.randint(1, 4) if membership_profile else rng.randint(3, 9)
         plan += draw(kinds=allowed.corruption, count=count, first_id=len(plan) + 1)
     # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.

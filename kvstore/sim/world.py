@@ -57,10 +57,10 @@ class WorldConfig:
         leader_priorities: The priorities of machines 1, 2 and so on. Further machines repeat them.
         clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
             special: clocks are normally exact, but an injected fault may change them by any amount.
-        wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. Empty for no stamped times.
+        wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. If empty, nodes have none.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         compaction_retention_s: MVCC compaction retention; None keeps all history.
-        quota_bytes: A quota for the state database, to which history gives way; None for no quota.
+        quota_bytes: A quota for the state database, near which history is compacted early; None for no quota.
     """
 
     nodes: int = 3
@@ -361,6 +361,7 @@ class World:
         remaining = []
         if not self.reconfiguration_checker.is_durably_in_effect(newest):
             remaining.append(f"configuration {newest.epoch} is not durably in effect")
+        acceptors_with_lost_log = self.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
         for machine_id, machine in self.machines.items():
             member = members.get(machine_id)
             if machine.state is ProcessState.STARTING:
@@ -369,10 +370,7 @@ class World:
                 # A removed node learns of its removal only if it knows the address of a member.
                 if machine.is_up and any(peer in members for peer in machine.process.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
-            elif (
-                member != machine.acceptor_id
-                or member in self.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
-            ):
+            elif member != machine.acceptor_id or member in acceptors_with_lost_log:
                 remaining.append(f"node {machine_id} is not replaced")
             elif member in newest.promoting + newest.leaving:  # learners that await promotion or removal
                 remaining.append(f"node {machine_id} is still a learner")

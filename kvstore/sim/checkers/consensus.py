@@ -43,7 +43,7 @@ class _PromisePages:
     """The acceptor reported all lower slots as decided or truncated."""
 
     def add_page(self, page: Promise) -> bool:
-        """Return whether `page` completes the promise. Duplicate and out-of-order pages are ignored."""
+        """Add `page` unless it is a duplicate or out of order, and return whether it completes the promise."""
         if self.next_page_start != page.page_start:
             return False
         self.next_page_start = page.next_page_start
@@ -66,6 +66,12 @@ class _HeartbeatRound(NamedTuple):
     heartbeat_number: int
 
 
+class _PendingRead(NamedTuple):
+    arrival_round: _HeartbeatRound  # the leader's newest heartbeat round when the read arrived
+    required: Slot  # the highest `decided_end` of any node when the read arrived
+    voucher: AcceptorId | None  # the follower whose ReadIndex counts as its confirmation of the leader
+
+
 @dataclass(slots=True)
 class _Node:
     """The model of one node. The fields before `recovered_ballot` are on its disk."""
@@ -80,8 +86,7 @@ class _Node:
     decided_end: Slot = Slot(0)
     acked_rounds: dict[AcceptorId, _HeartbeatRound] = field(default_factory=dict)
     """This node's latest heartbeat round that each peer has acknowledged."""
-    reads: dict[ReadId, tuple[_HeartbeatRound, Slot, AcceptorId | None]] = field(default_factory=dict)
-    """Pending reads: the newest heartbeat round and cluster-wide `decided_end` when each arrived, and who vouched."""
+    reads: dict[ReadId, _PendingRead] = field(default_factory=dict)
     requests_sent: dict[int, tuple[Ballot, Slot]] = field(default_factory=dict)
     """This node's promise and the cluster-wide `decided_end` when it sent each ReadIndex, by message id."""
     request_received: dict[AcceptorId, int] = field(default_factory=dict)
@@ -174,7 +179,8 @@ class ConsensusChecker:
                 case AcceptRecord(slot, ballot, value):
                     if ballot < node.promised:
                         self._fail("Promise", f"{node} accepted at {ballot} below its promise {node.promised}")
-                    if node.votes.setdefault((slot, ballot), value) != value:
+                    first_vote = node.votes.setdefault((slot, ballot), value)
+                    if first_vote != value:
                         self._fail("Unique ballots", f"{node} voted twice in slot {slot} at {ballot}")
                     node.promised = ballot
                     node.records[slot] = record
@@ -209,7 +215,8 @@ class ConsensusChecker:
             self._fail("Apply order", f"{node} decides slot {slot} instead of {node.decided_end}")
         if (chosen := self.chosen.get(slot)) != value:
             self._fail("Agreement", f"{node} decides {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}")
-        if self.decided.setdefault(slot, value) != value:
+        first_decision = self.decided.setdefault(slot, value)
+        if first_decision != value:
             self._fail(
                 "Agreement", f"slot {slot} is decided twice: {_describe(self.decided[slot])} and {_describe(value)}"
             )
@@ -243,7 +250,7 @@ class ConsensusChecker:
         if asker is not None:
             promised, required = self._nodes[asker].requests_sent[node.request_received[asker]]
             voucher = asker if promised <= node.promised else None
-        node.reads[read_id] = (node.newest_round, required, voucher)
+        node.reads[read_id] = _PendingRead(node.newest_round, required, voucher)
 
     def on_read_ready(
         self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_before_paxos_output: Slot
@@ -290,7 +297,8 @@ class ConsensusChecker:
         if not isinstance(message, Promise) or message.ballot.acceptor_id != acceptor_id:
             return
         promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.page_start))
-        if promise.add_page(message):
+        is_complete = promise.add_page(message)
+        if is_complete:
             self._promised_by.setdefault(message.ballot, []).append(sender)
 
     def on_send(self, acceptor_id: AcceptorId, message: AnyMessage) -> None:
@@ -349,10 +357,9 @@ class ConsensusChecker:
         if node.promised < promise.ballot:
             self._fail("Persist before send", f"{node} promises {promise.ballot}; durable promise is {node.promised}")
         for entry in promise.accepted:
-            if (
-                node.votes.get((entry.slot, entry.ballot)) != entry.value
-                and node.copied_from_peers.get((entry.slot, entry.ballot)) != entry.value
-            ):
+            proposal = (entry.slot, entry.ballot)
+            durable_values = (node.votes.get(proposal), node.copied_from_peers.get(proposal))
+            if entry.value not in durable_values:
                 self._fail(
                     "Persist before send",
                     f"{node} reports {_describe(entry.value)} in slot {entry.slot} at {entry.ballot}; "

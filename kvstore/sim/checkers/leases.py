@@ -45,7 +45,7 @@ class _Lease:
 class LeaseChecker:
     """Checks that a lease ends neither early nor late.
 
-    It must last for its TTL from the arrival of each successful grant or renewal until the first replica applies the
+    A lease must last for its TTL from the arrival of each successful grant or renewal until any replica applies the
     expiry. Without renewals it must end within 2 s more, plus 1 s per election and the time without a quorum. A leader
     that proposes nothing at all looks like the lack of a quorum here, and fails the liveness phase instead.
     """
@@ -126,12 +126,18 @@ class LeaseChecker:
         """Check that a lease reported as missing was inactive at some point during the call."""
         lease_id, _, lease_at_arrival = self._requests.pop(call)
         self._tracker.checks["Lease lifetime"] += 1
-        if lease_at_arrival is not None and lease_id in self.active and self._leases[lease_id] is lease_at_arrival:
+        if lease_at_arrival is None:
+            return
+        was_active_throughout = lease_id in self.active and self._leases[lease_id] is lease_at_arrival
+        if was_active_throughout:
             self._tracker.fail("Lease lifetime", f"active lease {lease_id} was reported as not found")
 
     def _check(self, lease_id: int, lease: _Lease, requested_at: float) -> None:
         self._tracker.checks["Lease lifetime"] += 1
-        if lease.expired_at is not None and (lasted_s := lease.expired_at - requested_at) < lease.ttl_s - _ROUNDING_S:
+        if lease.expired_at is None:
+            return
+        lasted_s = lease.expired_at - requested_at
+        if lasted_s < lease.ttl_s - _ROUNDING_S:
             self._tracker.fail(
                 "Lease lifetime", f"lease {lease_id} expired {lasted_s:.6f} s after a renewal; TTL is {lease.ttl_s} s"
             )

@@ -1,6 +1,6 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
-The configuration takes effect at a later slot, `from_slot`.
+A chosen configuration takes effect at a later slot, `from_slot`.
 
 The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
 (`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
@@ -144,7 +144,7 @@ class ReconfigurationChecker:
     def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: ClusterConfiguration) -> None:
         self._checks["Reconfiguration"] += 1
         # A node that the change removes may answer early, because it is about to exit and has already stopped voting.
-        if acceptor_id in configuration.members and (
-            configuration.leaving or not self.is_durably_in_effect(configuration)
-        ):
+        if acceptor_id not in configuration.members:
+            return
+        if configuration.leaving or not self.is_durably_in_effect(configuration):
             self._fail("Reconfiguration", f"a change is acknowledged early, in configuration {configuration.epoch}")

@@ -135,11 +135,8 @@ class PostRunChecker:
             for command in commands:
                 # Retries of a write share this pair and take effect once. Session 0 means no deduplication.
                 write_id = (command.session, command.sequence)
-                if (
-                    command.rejected
-                    or isinstance(command.action, NoKeyChange)
-                    or (command.session and write_id in applied)
-                ):
+                is_retry = command.session and write_id in applied
+                if command.rejected or is_retry or isinstance(command.action, NoKeyChange):
                     continue
                 applied.add(write_id)
                 yield model, model.apply(command.action).changes

@@ -185,10 +185,9 @@ class ScriptedCluster:
         self.wait_for("all nodes to connect", lambda: self.world.trace.counts["LinkUp"] == links)
 
     def _on_event(self, event: Event) -> None:
-        if self._hides_leadership and (
-            isinstance(event, LeadershipChanged)
-            or (isinstance(event, MessageSent) and isinstance(event.message, Heartbeat | HeartbeatReply))
-        ):
+        is_heartbeat = isinstance(event, MessageSent) and isinstance(event.message, Heartbeat | HeartbeatReply)
+        shows_leadership = is_heartbeat or isinstance(event, LeadershipChanged)
+        if self._hides_leadership and shows_leadership:
             return
         self.recording.record(event)
         if not self._in_setup:

@@ -316,13 +316,10 @@ class Recording:
     def _record_rejection(self, event: events.MessageSent, nack: Nack) -> None:
         """Attribute a Nack to the oldest matching message handled in the same loop iteration."""
         for arrow in self._deliveries[str(event.sender)]:
-            if (
-                arrow.message_id in event.causes  # the messages that the node received in that iteration
-                and arrow.sender == str(event.to)
-                and isinstance(arrow.message, Prepare | Accept | Heartbeat)
-                and arrow.message.ballot < nack.promised
-                and not arrow.effects
-            ):
+            message = arrow.message
+            is_answered = arrow.message_id in event.causes and arrow.sender == str(event.to)
+            is_outdated = isinstance(message, Prepare | Accept | Heartbeat) and message.ballot < nack.promised
+            if is_answered and is_outdated and not arrow.effects:
                 self._add_mark(event.sender, MarkKind.REJECTED, f"rejects: promised {nack.promised}", arrow)
                 return
 
@@ -423,7 +420,8 @@ class Recording:
         # A node reports its new role only after it has sent the first messages in that role. Draw the role first.
         for index in reversed(range(len(self.points) - 1)):
             sent, role = self.points[index : index + 2]
-            if sent.at != self.now or not isinstance(sent.item, Arrow) or sent.item.sender != str(event.node):
+            is_own_message = isinstance(sent.item, Arrow) and sent.item.sender == str(event.node)
+            if sent.at != self.now or not is_own_message:
                 break
             self.points[index : index + 2] = role, sent
 

@@ -24,7 +24,7 @@ _COMMIT_BYTES: Final = 32 << 10  # a log write takes at least a page of the log,
 
 
 class SimulatedVolume:
-    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. Only the end of a fault frees any."""
+    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. It grows only when a fault ends."""
 
     def __init__(self) -> None:
         self._free_bytes = _CAPACITY_BYTES
@@ -58,7 +58,7 @@ class SimulatedVolume:
 
 
 class SimulatedDisk:
-    """Takes commits at once, and does one sync at a time, each in `log_write_s` seconds on average.
+    """A disk on which commits take no time, and syncs run one by one, each for `log_write_s` seconds on average.
 
     `checker` is notified of every durable write, even if the process crashes before its sync returns. The disk is
     empty unless the machine `machine_id` is an initial member of `cluster`.
@@ -66,7 +66,7 @@ class SimulatedDisk:
     Attributes:
         acceptor_id: The id under which the node votes, or None if it has not yet run with its current log.
         is_rolled_back: Whether the data directory was replaced with an older copy, which only peers can detect.
-        rollback_reason: Set once a peer has detected that. The next start then resets the log.
+        rollback_reason: Set once a peer has detected the rollback. The next start then resets the log.
     """
 
     def __init__(
@@ -196,7 +196,8 @@ class SimulatedDisk:
     def lose_unsynced_commits(self, *, keep: int = 0) -> None:
         """Undo all but the first `keep` commits since the last sync, for a crash that follows."""
         self.files.lose_unsynced_commits(keep=keep)
-        if keep == 0 and (write := self._unsynced_write) is not None:
+        write = self._unsynced_write
+        if keep == 0 and write is not None:
             self._unsynced_write = None
             self._trace.emit(LogWriteLost(self._scheduler.now, self._machine_id, write))
 

@@ -193,7 +193,7 @@ class Machine:
         self._join_options = replace(self._join_options, seeds=seeds)
 
     def _start_up(self, log: MemoryAcceptorLog) -> None:
-        """Run the node, or else start the step that must come first and come back when that is done."""
+        """Run the node. If it must first join or fetch a snapshot, start that step, and try again afterwards."""
         if log.cluster_info is None:
             self._start_up_after(self._join(log), log)
         elif reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id):
@@ -364,7 +364,10 @@ class Machine:
 
     def _stop(self, *, power_lost: bool) -> None:
         self.tasks.end()
-        process, self._process, self._tasks, self.snapshot_problem = self._process, None, None, None
+        process = self._process
+        self._process = None
+        self._tasks = None
+        self.snapshot_problem = None
         if process is not None:
             process.end()
         self.disk.crash(power_lost=power_lost)

@@ -180,9 +180,7 @@ class Network:
             self._drop(packet, DropCause.NOT_CONNECTED)
         elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
-        elif (link.effect.loses_accepts and isinstance(message, Accept)) or (
-            link.effect.loss and self._rng.random() < link.effect.loss
-        ):
+        elif self._draw_loss(link.effect, message):
             self._drop(packet, DropCause.LOSS)
         elif link.effect.bottleneck is not None:
             link.effect.bottleneck.send(
@@ -235,7 +233,9 @@ class Network:
     def _arrive_in_part(self, link: Link, packet: Packet) -> None:
         connection = packet.connection
         now = self._scheduler.now
-        if packet.resets_when_sent != connection.resets or link.effect.cut or link.effect.stalled or connection.stalled:
+        was_reset = packet.resets_when_sent != connection.resets
+        is_blocked = link.effect.cut or link.effect.stalled or connection.stalled
+        if was_reset or is_blocked:
             return
         link.arrivals += 1
         if now >= connection.next_partial_report_at and self._machines[packet.to].is_up:
@@ -263,6 +263,12 @@ class Network:
                     self._scheduler.now, packet.message_id, packet.sender, packet.to, packet.message, packet.sent_at
                 )
             )
+
+    def _draw_loss(self, fault: LinkFault, message: AnyMessage) -> bool:
+        """Decide at random whether a link with `fault` loses `message`."""
+        if fault.loses_accepts and isinstance(message, Accept):
+            return True
+        return fault.loss > 0 and self._rng.random() < fault.loss
 
     def _drop(self, packet: Packet, cause: DropCause) -> None:
         self._trace.emit(

@@ -98,7 +98,7 @@ async def run_in_simulated_thread(function: Callable[[], T]) -> T:
 
 
 async def wait_for_callback(start: Callable[[Callable[..., None]], None], *, timeout_s: float) -> Any:
-    """Pass a callback to `start`. Return the argument of its first call, or None if it has none or comes too late."""
+    """Call `start` with a callback. Return the value that the callback first gets, or None after a timeout."""
     result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     start(lambda value=None: None if result.done() else result.set_result(value))
     with suppress(TimeoutError):

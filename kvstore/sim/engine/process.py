@@ -285,7 +285,8 @@ class SimulatedProcess:
         if reason := reason_node_must_exit(configuration, self._acceptor_id):
             self._machine.shut_down(reason)
             return
-        previous, self.peer_machines = self.peer_machines, machines_of_peers(self.log)
+        previous = self.peer_machines
+        self.peer_machines = machines_of_peers(self.log)
         for member, machine_id in previous.items():
             if member not in self.peer_machines:
                 self._network.break_connection(self._machine.id, machine_id, detected_after_s=0.0)
@@ -430,7 +431,12 @@ class SimulatedProcess:
     def _append(self, write: LogWrite) -> None:
         self._hit_failpoint("log_write.before")
         volume = self._disk.volume
-        if not volume.take_space(write) and not (self._disk.space.release_reserve() and volume.take_space(write)):
+        has_space = volume.take_space(write)
+        if not has_space:
+            had_reserve = self._disk.space.release_reserve()
+            if had_reserve:
+                has_space = volume.take_space(write)
+        if not has_space:
             self._machine.on_disk_full()
             return
         self._disk.append(write)
@@ -447,7 +453,8 @@ class SimulatedProcess:
 
     def _hit_failpoint(self, point: str) -> None:
         """Crash if a fault has been set to trigger at this named place, and then run that fault's callback."""
-        if (failpoint := self.failpoint) is None or failpoint.point != point:
+        failpoint = self.failpoint
+        if failpoint is None or failpoint.point != point:
             return
         failpoint.hits_left -= 1
         if failpoint.hits_left == 0:

@@ -69,7 +69,7 @@ class SimulatedNode(ClientRequests):
     # The backend
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
-        """Replicate one entry. Simulated clients and the lock service send no more at a time."""
+        """Replicate one entry. Simulated clients and the lock service never send several entries at once."""
         (entry,) = entries
         check_id = object()
         if lease_id := grant_in(entry).ID:
@@ -122,7 +122,7 @@ class SimulatedNode(ClientRequests):
     # Calls
 
     def start(self, key: Hashable, serve: Callable[[], Awaitable[T]], respond: Callable[[T | Unknown], None]) -> None:
-        """Run `serve` in a task, which `key` names for `abandon`, and pass its result to `respond`."""
+        """Run `serve` in a task, and pass its result to `respond`. `abandon(key)` cancels the task."""
 
         async def run() -> T | Unknown:
             try:

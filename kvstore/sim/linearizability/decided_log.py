@@ -115,7 +115,8 @@ class _LogChecker:
     def replay(self, slot: int, command: Command) -> None:
         """Apply a command, unless it is a retry, and check the reads of the resulting revision."""
         write_id = (command.session, command.sequence)
-        if command.rejected or isinstance(command.action, NoKeyChange) or write_id in self._by_write_id:
+        is_retry = write_id in self._by_write_id
+        if command.rejected or is_retry or isinstance(command.action, NoKeyChange):
             return
         result = self._model.apply(command.action)
         execution = _Execution(slot, command, result.response, bool(result.changes))

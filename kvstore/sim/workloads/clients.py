@@ -117,7 +117,8 @@ class Client:
             self.record_return(operation, outcome_of(reply, prev_kv=attempt.prev_kv))
         else:
             reply = yield attempt
-            if isinstance(action, Range) and (response := response_of(reply)):
+            response = response_of(reply)
+            if isinstance(action, Range) and response:
                 self._context.serializable_reads.append(SerializableRead(attempt.node, action, response))
         return reply
 

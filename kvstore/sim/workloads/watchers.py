@@ -90,7 +90,8 @@ class Watcher:
         ]
         self._tracker.checks["Watch delivery"] += len(expected)
         for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):
-            if actual != event and not (self._is_history_compacted and actual == event._replace(prev_value=None)):
+            lost_previous_value = self._is_history_compacted and actual == event._replace(prev_value=None)
+            if actual != event and not lost_previous_value:
                 self._tracker.fail("Watch delivery", f"{self.name} got {actual} as event {number}; expected {event}")
         if len(self.events) != len(expected):
             self._tracker.fail("Watch delivery", f"{self.name} got {len(self.events)} events of {len(expected)}")

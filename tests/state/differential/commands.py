@@ -116,7 +116,12 @@ class Generator:
         self._epoch += rng.random() < 0.8  # otherwise it comes from a deposed leader, and is a no-op
         members = [make_acceptor_id(node, rng.choice((0, 0, 1))) for node in rng.sample((1, 2, 3), rng.randint(1, 3))]
         voters = rng.randint(1, len(members))
-        return ClusterConfiguration(self._epoch, tuple(sorted(members[:voters])), tuple(sorted(members[voters:])))
+        return ClusterConfiguration(
+            self._epoch,
+            tuple(sorted(members[:voters])),
+            tuple(sorted(members[voters:])),
+            version=LATEST_CLUSTER_VERSION,
+        )
 
     def _batch(self) -> CommandBatch:
         rng = self._rng
@@ -137,6 +142,8 @@ class Generator:
     def _number(self, entry: Entry) -> None:
         """Give an entry a place in a session, and make it one that a node could have proposed."""
         rng, puts = self._rng, entry.put_batch
+        if entry.HasField("increment"):
+            del entry.increment.deltas[1:]  # a node refuses more than one
         if entry.HasField("put_batch"):
             puts.keys[:] = puts.keys or [self._key()]
             puts.values[:] = [self._value() for _ in puts.keys]

@@ -55,7 +55,7 @@ class NodeStatus:
     connected: frozenset[int] = frozenset()
     """This node and the peers to which it has working connections."""
     peer_releases: Mapping[int, str] = field(default_factory=dict)
-    """By acceptor id, the release that each peer ran when it last connected."""
+    """The release that each peer ran when it last connected, by acceptor id."""
     election_grace_s: float = 0.0
     """The seconds left until the current lack of a leader counts as an outage rather than an ordinary election."""
     round_trip_timeout_s: float = 0.0
@@ -106,11 +106,11 @@ class Backend(StateBackend, Protocol):
     has_caught_up: bool
     """Whether `wait_for_read_index` has succeeded since the node started."""
     cannot_apply: str
-    """Unless empty, why calls that would wait for this node to apply the log must fail with `CannotApply`."""
+    """Why this node cannot apply the log, or empty if it can. It becomes the reason in `CannotApply`."""
     cannot_apply_listeners: Listeners
-    """Notified when that begins."""
+    """Notified when the node becomes unable to apply the log."""
     progress_listeners: Listeners
-    """Notified when this node, as the leader, applies slots or hears that a large message of its own is arriving."""
+    """Notified when this node leads and makes progress: it applies slots, or a peer is receiving its large message."""
 
     async def write(self, entry: Entry) -> Message:
         """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.

@@ -30,7 +30,7 @@ from kvstore.state.store import Phase
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02
 NO_LEADER_DELAY_S: Final = 0.5
-"""How soon a waiting session hears that its node has no leader, and how often that its node leads and advances."""
+"""How long a node waits before it tells sessions that it has no leader. Also the interval of its progress reports."""
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish
@@ -43,8 +43,8 @@ T = TypeVar("T")
 class Deadlines:
     """Timeouts for many concurrent calls, served by one periodic timer.
 
-    With `asyncio.timeout`, and a second timer to extend it, a lone get took about a tenth more CPU time. In exchange, a
-    call may time out up to `DEADLINE_CHECK_S` late.
+    An `asyncio.timeout` per call, with a second timer to extend it, would cost a lone get about a tenth more CPU time.
+    The price of the shared timer is that a call may time out up to `DEADLINE_CHECK_S` late.
 
     `timeout_s` is the server's own limit. It does not apply while `is_busy`, nor for `_BUSY_GRACE_S` afterwards.
     `is_busy` returns whether the node is in the middle of applying a slow write, which delays other calls.
@@ -102,9 +102,12 @@ class _Deadline:
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         self.context.consensus_s += time.perf_counter() - self._started_at
+        if self in self._running:  # it has not expired
+            del self._running[self]
+            return
         # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
-        timed_out = self._running.pop(self, None) is None and self.task.uncancel() <= self._cancelling
-        if timed_out and kind is asyncio.CancelledError:
+        cancellations = self.task.uncancel()
+        if cancellations <= self._cancelling and kind is asyncio.CancelledError:
             raise TimedOut from None
 
 
@@ -141,8 +144,10 @@ class NoLeaderMonitor:
         try:
             yield
         except asyncio.CancelledError:
-            if is_interrupted and not task.uncancel():  # a simultaneous cancellation from outside takes precedence
-                raise NoLeader from None
+            if is_interrupted:
+                other_cancellations = task.uncancel()
+                if not other_cancellations:  # a simultaneous cancellation from outside takes precedence
+                    raise NoLeader from None
             raise
         finally:
             unsubscribe()
@@ -204,7 +209,8 @@ class Service:
         """Check that there is a leader and that the cluster id matches, if the call's gRPC metadata asks for that."""
         if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
-        if expected := context.cluster_id:
+        expected = context.cluster_id
+        if expected:
             self._check_cluster_id(expected)
 
     def _check_cluster_id(self, expected: int) -> None:
@@ -261,7 +267,8 @@ class Service:
         """
         for is_last_attempt in (False, True):
             try:
-                if (steps := check()) is not None:
+                steps = check()
+                if steps is not None:
                     await run_in_slices(steps, context.account)
                 return
             except AccessDenied as error:
@@ -319,13 +326,20 @@ class Service:
         store = self._backend.store_maintainer
 
         def try_to_delete_all() -> Resumable[bool]:
-            while store.collect_garbage(rows_max=_GC_STEP_ROWS) or (and_vacuum and store.vacuum()):
+            while True:
+                has_more = store.collect_garbage(rows_max=_GC_STEP_ROWS)
+                if and_vacuum and not has_more:
+                    has_more = store.vacuum()
+                if not has_more:
+                    return True
                 if store.is_garbage_collection_blocked:
                     return False
                 yield _GC_STEP_ROWS
-            return True
 
-        while not await run_in_slices(try_to_delete_all(), context.account):  # noqa: ASYNC110 - there is no event
+        while True:
+            is_done = await run_in_slices(try_to_delete_all(), context.account)
+            if is_done:
+                return
             await asyncio.sleep(_GC_RETRY_S)
 
     async def _build_response(self, build: Callable[[], ResponseT], context: Context) -> ResponseT:

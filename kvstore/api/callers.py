@@ -1,4 +1,4 @@
-"""Reports of the time and memory that callers cost this node: an RPC that lists all, and metrics of the heaviest."""
+"""Reports the time and memory that callers cost this node. An RPC lists all callers; metrics show the heaviest."""
 
 import heapq
 from collections.abc import Iterator
@@ -30,9 +30,10 @@ async def list_callers(_request: CallerListRequest, context: Context) -> CallerL
 
 
 class CallerMetrics(Collector):
-    """Exports the `TOP_CALLERS` by memory, and those by time and by waiting since the previous scrape.
+    """Exports only the heaviest callers, so that the number of series does not grow with the users and hosts.
 
-    The number of series is thus bounded, however many users and hosts there are.
+    A caller is exported if it is among the `TOP_CALLERS` by memory held now, or by time used or time spent waiting
+    since the previous scrape.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -48,7 +49,8 @@ class CallerMetrics(Collector):
         def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:
             def rank(labels: tuple[str, str]) -> tuple[float, float]:
                 value = getattr(current[labels], field)
-                return value - (getattr(previous.get(labels), field, 0) if is_total else 0), value
+                at_previous_scrape = getattr(previous.get(labels), field, 0) if is_total else 0
+                return value - at_previous_scrape, value
 
             return heapq.nlargest(TOP_CALLERS, current, key=rank)
 

@@ -78,7 +78,7 @@ class ClientRequests:
         self.cannot_apply = ""
         self.cannot_apply_listeners = Listeners()
         self.has_work = False  # whether input has arrived since the node loop last cleared this
-        self._wakeup: asyncio.Future[None] | None = None  # what the node loop waits for, while it does
+        self._wakeup: asyncio.Future[None] | None = None  # the future on which an idle node loop sleeps
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._renewals: _PendingRequests[Mapping[int, int]] = _PendingRequests()
@@ -195,7 +195,7 @@ class ClientRequests:
         return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
 
     def _follow_health(self) -> None:
-        """Send the waiting clients elsewhere if the node cannot apply. Writes wait on, because they may be decided."""
+        """Fail waiting reads and streams if the node cannot apply. Writes keep waiting, as they may be decided."""
         health = self.replica.health.status
         could_apply = not self.cannot_apply
         self.cannot_apply = "" if health.serves is Serves.EVERYTHING else health.reason
@@ -225,7 +225,8 @@ class ClientRequests:
                     result = response.result
                     if type(result) is Rejection and result.outcome_unknown:  # etcd's clients know only etcd's errors
                         self.failed_writes += 1
-                        result = Rejection((lost := LeadershipLost()).code, lost.message, outcome_unknown=True)
+                        lost = LeadershipLost()
+                        result = Rejection(lost.code, lost.message, outcome_unknown=True)
                     self._writes.resolve(response.write, result)
                 case ReadAllowed():
                     self._reads.resolve(response.request_id, None)

@@ -84,7 +84,7 @@ class ClusterService(Service):
         if request.linearizable:
             await self.wait_for_read_index(context)
         elif self._may_lack_names():
-            # A member that has logged that it is ready must have its name on every node, including one that lags.
+            # Once a member has reported that it is ready, even a lagging node must list its name.
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self.wait_for_read_index(replace(context, timeout_s=timeout_s))
@@ -140,14 +140,15 @@ class ClusterService(Service):
         # this node's users and roles must be up to date.
         await self.wait_for_read_index(context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
-        if (refusal := outcome.refusal) is None:
+        refusal = outcome.refusal
+        if refusal is None:
             return outcome
         if refusal.reason in _ETCD_ERRORS:
             raise _etcd_error(*_ETCD_ERRORS[refusal.reason], refusal.message, context)
         raise ApiError(Code.FAILED_PRECONDITION, f"kvstore: {refusal.message}")
 
     def _may_lack_names(self) -> bool:
-        """Return whether a member that has started is listed without a name, and a leader could know better."""
+        """Return whether a started member has no name here, and there is a leader to catch up with."""
         configuration = self._backend.configuration()
         started = set(map(node_id_of, configuration.storage_ids))
         has_unnamed = any(member.ID in started and not member.name for member in self._members(configuration))
@@ -185,14 +186,16 @@ class ClusterService(Service):
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
                 details=MemberDetails(role=role, is_connected=acceptor_id in status.connected) if with_roles else None,
             )
-            if not (address := configuration.addresses[acceptor_id]).startswith(_WILDCARD_PREFIXES):
+            address = configuration.addresses[acceptor_id]
+            if not address.startswith(_WILDCARD_PREFIXES):
                 member.peerURLs.append(f"{self._scheme}://{address}")
             if member.details.is_connected:  # any other member may have been upgraded since it was last seen
                 is_this_node = acceptor_id not in status.peer_releases
                 member.details.release = RELEASE if is_this_node else status.peer_releases[acceptor_id]
             attributes = published.get(member.ID)
             # A joining member is listed without a name, so that etcd's clients see it as unstarted.
-            if attributes is not None and (with_roles or role != MemberDetails.JOINING):
+            shows_name = with_roles or role != MemberDetails.JOINING
+            if attributes is not None and shows_name:
                 member.name = attributes.name
                 member.clientURLs.extend(attributes.client_urls)
                 if not member.peerURLs:
@@ -219,11 +222,15 @@ def _parse_member_id(member_id: int, context: Context) -> NodeId:
 
 def _parse_peer_urls(urls: Sequence[str], scheme: str, context: Context) -> str:
     """Return the `host:port` of a member's only peer URL, or raise `ApiError`."""
-    match = _PEER_URL.fullmatch(urls[0].strip()) if len(urls) == 1 and f"{scheme}://" in urls[0] else None
-    if match is None or not 0 < int(match[2]) < 65536 or f"{match[1]}:" in _WILDCARD_PREFIXES:
-        details = f"expected one {scheme}://HOST:PORT that peers can reach, got {','.join(urls)[:300]!r}"
-        raise _etcd_error(*_INVALID_URLS, details, context)
-    return f"{match[1]}:{int(match[2])}"
+    is_one_url_with_scheme = len(urls) == 1 and f"{scheme}://" in urls[0]
+    match = _PEER_URL.fullmatch(urls[0].strip()) if is_one_url_with_scheme else None
+    if match is not None:
+        host, port = match[1], int(match[2])
+        is_wildcard = f"{host}:" in _WILDCARD_PREFIXES
+        if 0 < port < 65536 and not is_wildcard:
+            return f"{host}:{port}"
+    details = f"expected one {scheme}://HOST:PORT that peers can reach, got {','.join(urls)[:300]!r}"
+    raise _etcd_error(*_INVALID_URLS, details, context)
 
 
 def _etcd_error(code: Code, text: str, details: str, context: Context) -> ApiError:

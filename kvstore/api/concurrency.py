@@ -66,9 +66,9 @@ from kvstore.state.errors import Compacted
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 
 CLEANUP_BYTES_MAX: Final = 16 << 20
-"""A caller's new calls wait while the cleanups after its failed ones hold this much memory."""
-_CLEANUP_BYTES: Final = 16 << 10  # of a cleanup's task and write, and of the error that has ended its call
-_NAME_COPIES: Final = 12  # in the keys and ranges of the requests that a waiter makes, and in their responses
+"""The memory limit for cleaning up after one caller's failed calls. At the limit, that caller's new calls wait."""
+_CLEANUP_BYTES: Final = 16 << 10  # memory of one cleanup: its task, its write, and the failed call's error
+_NAME_COPIES: Final = 12  # how often a queue's name occurs in one waiter's requests and responses
 _VALUE_COPIES: Final = 4
 _IMPLICIT_LEASE_TTL_S: Final = 60
 _LEASE_RENEWAL_INTERVAL_S: Final = 20.0
@@ -129,7 +129,7 @@ class WaitQueues(Service):
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        self._cleanup_bytes: Counter[Group] = Counter()  # by caller, because they may outlive the connection
+        self._cleanup_bytes: Counter[Group] = Counter()  # by caller, because cleanups may outlive the connection
         self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
@@ -215,7 +215,7 @@ class WaitQueues(Service):
 
     async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         """Put the waiter's key, and arrange for its deletion if the call ends before the put has been answered."""
-        # The put waits for the write window in this task, so that only those in the window can outlive their calls.
+        # The put waits for the write window in this task, so only a put in the window can outlive its call.
         put = _queue_put(name, lease, value)
         account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
@@ -223,7 +223,8 @@ class WaitQueues(Service):
         enqueue = account.spawn(self._enqueue(name, request, context.principal))
 
         def leave_window(task: asyncio.Task[_QueueEntry]) -> None:
-            account.scheduler.writes.leave(ticket, is_applied=not task.cancelled() and task.exception() is None)
+            is_applied = not task.cancelled() and task.exception() is None
+            account.scheduler.writes.leave(ticket, is_applied=is_applied)
 
         enqueue.add_done_callback(leave_window)
         try:
@@ -276,7 +277,8 @@ class WaitQueues(Service):
         A waiter that loses read access needs no interrupt, because the watch service cancels its watch.
         """
         auth = self._backend.store.auth
-        if (version := (auth.is_enabled, auth.revision)) != self._auth_version:
+        version = (auth.is_enabled, auth.revision)
+        if version != self._auth_version:
             self._auth_version = version
             for interrupt, (principal, key) in self._blocked.items():
                 if not interrupt.expired() and not auth.may_put(principal, [key]):
@@ -284,7 +286,8 @@ class WaitQueues(Service):
 
     def _clean_up(self, cleanup: Coroutine[None, None, None], account: Account, size: int = 0) -> asyncio.Task[None]:
         """Run `cleanup`, which holds `size` bytes of names, in a task that can outlive the client's call."""
-        self._cleanups.add(task := asyncio.create_task(cleanup))
+        task = asyncio.create_task(cleanup)
+        self._cleanups.add(task)
         memory = Reservation(account, _CLEANUP_BYTES + size)
         counted = Counter({account.caller: _CLEANUP_BYTES + size})
         self._cleanup_bytes.update(counted)
@@ -319,10 +322,11 @@ class WaitQueues(Service):
     async def _dequeue(self, entry: _QueueEntry, account: Account) -> None:
         """Delete the entry's key, unless a later call has overwritten it or an earlier one may hold the lock."""
         pending_delete = (entry.leader_key.key, entry.leader_key.rev, entry.version)
-        if is_sole_user := self._is_sole_user(entry):
+        is_sole_user = self._is_sole_user(entry)
+        if is_sole_user:
             self._pending_deletes.add(pending_delete)
-        # Many calls can fail at once, and the log copies each deletion several times. Only a node that cannot apply
-        # passes them on without the write window, which they would never leave.
+        # Deletions use the write window, because many calls can fail at once and the log copies each deletion several
+        # times. A node that cannot apply skips the window: it would never see a deletion finish and free its place.
         account = UNMETERED if self._backend.cannot_apply else account
         window = account.scheduler.writes
         units = write_units(1, 4 * len(entry.leader_key.key))
@@ -420,7 +424,10 @@ class ElectionService:
                         del proclamation  # or an idle stream would keep it, uncounted
 
     async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
-        """Keep only the leader's key, empty if there is none. The candidates may be large, and observers many."""
+        """Yield the leader and each change of it, until the watch is canceled.
+
+        Between changes, this keeps only the leader's key, because values may be large and observers many.
+        """
         queue = _queue_range(name)
         first = await self._find_leader(queue, context)
         leader_key = first.kv.key
@@ -443,7 +450,7 @@ class ElectionService:
     async def _leader_if_changed(
         self, name: bytes, leader_key: bytes, header: ResponseHeader, events: Iterable[Event], context: Context
     ) -> LeaderResponse | None:
-        """Return the leader after the events of one revision, or None if they leave it and its value as they were.
+        """Return the leader after the events of one revision, or None if the leader and its value are unchanged.
 
         Raises:
             Compacted: If a successor cannot be read any more.

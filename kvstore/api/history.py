@@ -1,4 +1,4 @@
-"""The service that tells the times and authors of changes (see `kvstore.state.stamps`), and their sizes."""
+"""The History service: the time and author of a change (its *stamp*), and the space that keys and history take."""
 
 from typing import Final
 
@@ -25,13 +25,14 @@ class HistoryService(Service):
     """Handlers of `kvstore.history.v1.History`."""
 
     async def stamp_list(self, request: StampListRequest, context: Context) -> StampListResponse:
-        """Return the stamps of changes of keys that the caller may read."""
+        """Return the stamp of each requested change. The caller needs permission to read the changed keys."""
         if len(request.changes) > _CHANGES_MAX:
             message = f"asked for {len(request.changes)} stamps; ask for at most {_CHANGES_MAX} at a time"
             raise ApiError(Code.INVALID_ARGUMENT, message)
         for change in request.changes:
             await self.authorize(RangeRequest(key=change.key), context)
-        if not (request.serializable and self.may_read_stale(context)):
+        may_be_stale = request.serializable and self.may_read_stale(context)
+        if not may_be_stale:
             await self.wait_for_read_index(context)
         return await self.pacer.run(lambda: self._list_stamps(request, context), context.account)
 
@@ -43,11 +44,12 @@ class HistoryService(Service):
         return response
 
     async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
-        """Return the revision that was current at a time, and the span for which that is known."""
+        """Return the revision that was current at a time, and the period that the retained history covers."""
         await self.wait_for_read_index(context)
         store = self._backend.store
         now_ms = self._backend.time_ms()
-        time_ms = min(request.time_ms + now_ms * request.is_relative, 2**63 - 1)
+        origin_ms = now_ms if request.is_relative else 0
+        time_ms = min(origin_ms + request.time_ms, 2**63 - 1)
         now_ms = max(now_ms, store.stamps.time_ms)  # the leader's clock may be a little ahead
         return RevisionAtResponse(
             header=self._header(),
@@ -59,7 +61,7 @@ class HistoryService(Service):
         )
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
-        """Return the keys and bytes under each longer prefix, largest first."""
+        """Break down the keys and bytes under the requested prefix by its sub-prefixes, largest first."""
         await self.wait_for_read_index(context)
         return await self.pacer.run(lambda: self._measure_usage(request.prefix), context.account)
 

@@ -127,7 +127,9 @@ class MaintenanceService(Pipeline):
         await self.wait_for_read_index(context)
         response = AlarmResponse(header=self._header())
         for alarm in self._backend.store.alarms.all():
-            if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm):
+            matches_member = request.memberID in (0, alarm.memberID)
+            matches_type = request.alarm in (AlarmType.NONE, alarm.alarm)
+            if matches_member and matches_type:
                 response.alarms.append(alarm)
         return response
 
@@ -208,7 +210,8 @@ class MaintenanceService(Pipeline):
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
-        if request.targetID not in [node_id_of(voter) for voter in self._backend.configuration().voters]:
+        voter_ids = [node_id_of(voter) for voter in self._backend.configuration().voters]
+        if request.targetID not in voter_ids:
             raise BadLeaderTransferee
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)

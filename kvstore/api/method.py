@@ -46,14 +46,14 @@ class Context:
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
         can_build_response: Returns whether the buffers of unsent responses have room for another large one.
-        wait_for_buffer: Waits until a stream's own buffer has such room, if it has a buffer.
+        wait_for_buffer: Waits until a session stream's response buffer has room. None for other calls.
         caller: The client's address and certificate.
-        account: Is charged for the call. Start the call's tasks with its `spawn`.
+        account: The account that pays for the call's time and memory. Start the call's tasks with its `spawn`.
         principal: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
-        policy: What the principal must satisfy, also after the node has caught up with the leader.
-        audit: Writes an error message to the audit log, for `audit_denial`. It is given the context, because one that
-            referred to itself would keep the connection's buffers alive.
+        policy: Who may call the method. It is checked again after the node has caught up with the leader.
+        audit: Writes an error message to the audit log, for `audit_denial`. It takes the context as an argument,
+            because capturing it would make a reference cycle that keeps the connection's buffers alive.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
         parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
     """
@@ -79,7 +79,10 @@ class Context:
         )
 
     def audit_denial(self, message: str, request: Message | None = None) -> None:
-        """Record an error that the handler does not raise, if it is a denial. The default request is the call's."""
+        """Write an error to the audit log if it is a denial. `request` defaults to the call's request.
+
+        Use this for errors that the handler does not raise. `AuthInterceptor` records the raised ones.
+        """
         if message in ACCESS_DENIED_MESSAGES:
             self.audit(self, message, request)
 
@@ -129,13 +132,13 @@ GroupHandler = Callable[[Sequence[Request[Any]], Context], Coroutine[Any, Any, N
 
 
 class Authenticator(Protocol):
-    """Finds out who is calling before the request is inflated or parsed, and moves the account to that caller."""
+    """Finds out who is calling before a request is decompressed or parsed, so that the right caller pays for that."""
 
     def identify(self, context: Context) -> bool:
-        """Move the account if the local state already knows the caller, and return whether it does."""
+        """Charge the connection to its caller if the local state knows that caller, and return whether it does."""
 
     async def authenticate(self, method: "Method", context: Context) -> None:
-        """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
+        """Charge the connection to its caller, or raise `ApiError` if a required login is missing."""
 
 
 @dataclass(frozen=True, slots=True)

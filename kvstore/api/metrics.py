@@ -1,6 +1,6 @@
 """Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
 
-A request counts under its etcd method whether it arrives over gRPC, as JSON or inside kvclient's request stream.
+A request counts under its etcd method whether it arrives over gRPC, as JSON or inside a session stream.
 Requests that arrive together share one `Measurement`, so the overhead of measuring is paid once for all.
 """
 
@@ -78,7 +78,7 @@ class Measurement:
     def take_one(self, context: Context) -> "Measurement":
         """Move one pending request to a measurement of its own."""
         own = Measurement(self._stats, context, 0, self._timers, self._slow_s)
-        self.pending = self.pending - 1
+        self.pending -= 1
         own.pending = 1
         own._started_at = self._started_at
         return own
@@ -182,7 +182,7 @@ class RequestMetrics(Collector):
 
 
 class SessionMeasurements(dict[type, Measurement]):
-    """The measurements of one message from kvclient, by type of request. Each starts on first use, at 0."""
+    """The measurements of one message from kvclient, by type of request. Each is created on first use, empty."""
 
     def __init__(self, metrics: RequestMetrics, context: Context) -> None:
         self._metrics = metrics

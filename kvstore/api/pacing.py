@@ -1,4 +1,4 @@
-"""Runs long reads in slices, and bounds the memory of the responses that one caller is having built.
+"""Runs long reads in slices, and bounds the memory of each caller's unfinished responses.
 
 A long read is a generator (`Resumable`) that yields the cost of each step in work units. Reading `BYTES_PER_WORK_UNIT`
 bytes costs one unit, so the same units measure memory.
@@ -95,9 +95,10 @@ class ReadPacer:
 
         A caller's unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that
         exceeds it discards its partial response and starts again, as does any large read for which there is no room.
-        Restarted reads run one after another, for which callers take turns, and so do the connections of a caller.
+        Restarted reads run one at a time. Callers take turns at that, and so do the connections of one caller.
         """
-        if (allowance := self._allowances.get(account.caller)) is None:
+        allowance = self._allowances.get(account.caller)
+        if allowance is None:
             units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
             allowance = self._allowances[account.caller] = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
         await account.wait_until(account.can_build_response)
@@ -105,7 +106,7 @@ class ReadPacer:
             return await run_in_slices(_counted(start(), account, allowance), account)
         async with self._connection_queues.setdefault(account, asyncio.Lock()):
             while True:
-                # It waits outside the queues, where it would hold up others.
+                # Wait for room before joining the shared queues, so as not to hold up the reads in them.
                 await account.wait_until(account.can_build_large_response)
                 async with allowance.restart_queue, self._restart_queue:
                     if account.can_build_large_response():
@@ -113,9 +114,14 @@ class ReadPacer:
 
 
 def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
-    """Charge the memory of `work`. A read holds at most as much as its work units represent."""
-    units = shared_units = 0
-    exceeded: _Allowance | None = None
+    """Run `work`, and charge `account` the memory that its work units stand for, which is an upper bound.
+
+    Raises:
+        _ReadMemoryFull: If the read must start again. A restarted read has no `allowance`, and always finishes.
+    """
+    units = 0
+    shared_units = 0  # the units that count against the allowance
+    exceeded: _Allowance | None = None  # set once this is the one read that may exceed the allowance
     reservation = Reservation(account)
     try:
         while True:
@@ -123,12 +129,13 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
             units += cost
             # A scan may read far more than it returns, and a response has a limit.
             reservation.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
-            if allowance is not None and units > _SMALL_READ_UNITS and not account.can_build_large_response():
+            may_restart = allowance is not None and units > _SMALL_READ_UNITS
+            if may_restart and not account.can_build_large_response():
                 raise _ReadMemoryFull
             if allowance is not None and exceeded is None:
                 shared_units += cost
                 allowance.used_units += cost
-                if units > _SMALL_READ_UNITS and allowance.used_units > allowance.units_max:
+                if may_restart and allowance.used_units > allowance.units_max:
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull
                     allowance.used_units -= shared_units

@@ -23,7 +23,7 @@ MUTANTS: Final = (
         "reports the store's revision instead of the watcher's",
         Edit(
             WatchStream._next_responses,
-            "self._hub.encode_header(next_revision - 1)",
+            "self._hub.encode_header(watch.next_revision - 1)",
             "self._hub.encode_header(self._hub.store.revision)",
         ),
     ),

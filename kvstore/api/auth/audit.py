@@ -1,8 +1,8 @@
 """The audit log: one JSON object per line for each login, denial and administrative call that this node handles.
 
-Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Administrative calls have
-no limit. Every other kind of event has a budget of bytes per user, and one for all callers who have not logged
-in, so that nobody can suppress a user's records or quickly rotate the old ones away.
+Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Administrative calls are
+always recorded. For every other kind of event, each user has a budget of bytes, and callers who have not logged in
+share one budget. So nobody can suppress another user's records, or quickly push old records out of the rotated files.
 """
 
 import itertools
@@ -49,7 +49,7 @@ class _Budget:
 
 
 class _RotatingFile:
-    """Used only by the writer's thread. `logging`'s handlers will not do: the process waits for them at exit."""
+    """A file that the writer's thread rotates by size. Unlike a `logging` handler, it cannot block the exit."""
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
@@ -112,7 +112,8 @@ class AuditLog:
         if request is not None:
             line["request"] = _describe(request)
         if budget.suppressed:
-            line["suppressed"], budget.suppressed = budget.suppressed, 0
+            line["suppressed"] = budget.suppressed
+            budget.suppressed = 0
         text = json.dumps(line)
         budget.bytes -= len(text)
         if self._writer is not None:
@@ -121,10 +122,11 @@ class AuditLog:
     def _refilled_budget(self, event: Event, user: str) -> _Budget:
         if event == "admin":
             return _Budget(math.inf, 0.0)
-        (burst, bytes_per_s) = _BUDGETS[event]
+        burst, bytes_per_s = _BUDGETS[event]
         now = time.monotonic()
         # The user of a failed login is only a claim.
-        budget = self._budgets.setdefault((event, "" if event == "login_failed" else user), _Budget(burst, now))
+        payer = "" if event == "login_failed" else user
+        budget = self._budgets.setdefault((event, payer), _Budget(burst, now))
         budget.bytes = min(burst, budget.bytes + (now - budget.updated_at) * bytes_per_s)
         budget.updated_at = now
         return budget

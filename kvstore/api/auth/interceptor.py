@@ -62,7 +62,7 @@ class AuthInterceptor(Service):
         )
 
     def identify(self, context: Context) -> bool:
-        """Move the account if the local state already knows the caller, and return whether it does."""
+        """Charge the connection to its caller if the local state knows that caller, and return whether it does."""
         if self._backend.store.auth.is_enabled:
             try:
                 self._identify(Policy.USER, find_token(context), context)
@@ -72,7 +72,7 @@ class AuthInterceptor(Service):
         return True
 
     async def authenticate(self, method: Method, context: Context) -> None:
-        """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
+        """Charge the connection to its caller, or raise `ApiError` if a required login is missing."""
         if method.policy is Policy.PUBLIC:
             return
         if not self._backend.store.auth.is_enabled:  # the handler's own check covers a node that lags behind
@@ -156,17 +156,25 @@ class AuthInterceptor(Service):
         """Yield a stream's requests for as long as its principal and its token are valid."""
         token = find_token(context)
         async for request in requests:
-            if (auth := self._backend.store.auth).is_enabled:
+            auth = self._backend.store.auth
+            if auth.is_enabled:
                 auth.permissions(context.principal)  # raises if the login was revoked
-                if token and self._tokens.validate_and_renew(token) is None:
-                    # A watch stream outlives its token until the client tries to create another watch.
-                    if type(request) is not rpc.WatchRequest:
-                        raise InvalidToken
-                    if request.HasField("create_request"):
-                        # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
-                        raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
+                if token:
+                    self._renew_stream_token(token, request)
             yield request
             del request
+
+    def _renew_stream_token(self, token: str, request: Message) -> None:
+        """Keep a stream's token alive, or raise `ApiError` if it has expired and `request` needs it."""
+        principal = self._tokens.validate_and_renew(token)
+        if principal is not None:
+            return
+        if type(request) is not rpc.WatchRequest:
+            raise InvalidToken
+        # A watch stream outlives its token until the client tries to create another watch.
+        if request.HasField("create_request"):
+            # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
+            raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
 
     async def _enforce_policy(self, policy: Policy, context: Context) -> None:
         """Set the context's principal, and raise `ApiError` unless it satisfies the policy."""
@@ -184,7 +192,8 @@ class AuthInterceptor(Service):
         else:
             # While auth is off, `_identify` treats an unknown token as anonymous. A token includes the log position at
             # which it was issued, which shows whether auth may have been enabled by an entry that this node lacks.
-            if context.principal or not token or not self._tokens.is_newer_than_local_state(token):
+            has_unknown_token = token and not context.principal
+            if not has_unknown_token or not self._tokens.is_newer_than_local_state(token):
                 return
             await self._catch_up(context)
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
@@ -193,7 +202,8 @@ class AuthInterceptor(Service):
         """Set the principal from the local state, or raise `AccessDenied`. A token overrides a certificate."""
         auth = self._backend.store.auth
         if token:
-            user = auth.user_with_principal(principal := self._tokens.validate_and_renew(token) or ANONYMOUS)
+            principal = self._tokens.validate_and_renew(token) or ANONYMOUS
+            user = auth.user_with_principal(principal)
         else:
             user = auth.users.get(context.caller.common_name)
             principal = ANONYMOUS if user is None else user.id
@@ -203,8 +213,8 @@ class AuthInterceptor(Service):
             return
         if user is None and (token or context.caller.common_name):
             raise InvalidToken if token else PermissionDenied
-        # `permissions` is called for every policy, because it raises if the caller is anonymous.
-        if not auth.permissions(principal).is_root and policy is Policy.ROOT:
+        permissions = auth.permissions(principal)  # raises if the caller is anonymous
+        if policy is Policy.ROOT and not permissions.is_root:
             raise PermissionDenied
 
     def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:

@@ -44,7 +44,8 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
     """Replicate the password that `schedule_root_password_reset` left, if any, retrying until there is a quorum."""
     path = data_dir / _FILE_NAME
     try:
-        extract_parameters(password_hash := path.read_text())  # raises ValueError if the hash is malformed
+        password_hash = path.read_text()
+        extract_parameters(password_hash)  # raises ValueError if the hash is malformed
     except FileNotFoundError:
         return
     except (OSError, ValueError) as error:
@@ -64,7 +65,8 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
                 logger.warning("no root password to reset: there is no root user, and authentication is disabled")
             break
         except ApiError:
-            if (task := asyncio.current_task()) is not None and task.cancelling():
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
                 raise  # `Backend.write` turns a cancellation into an ApiError, which must not be retried
             await asyncio.sleep(_RETRY_S)
     path.unlink(missing_ok=True)

@@ -54,8 +54,9 @@ class AuthService(Pipeline):
         raise ApiError(*_LOGIN_FAILED)
 
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
-        """Return the user whose password matches, on state that may be stale: the log checks it again with the token.
+        """Return the user whose password matches, or raise `ApiError`.
 
+        A match on stale state is enough: if the password has changed, the state machine refuses to store the token.
         Only a refusal needs a read index, so correct logins do not hold the queue for a round trip each.
         """
         # Wait for the password thread first, so that a flood of logins causes no flood of ReadIndex requests.
@@ -69,7 +70,8 @@ class AuthService(Pipeline):
                 password_hash = None if user is None else user.password_hash
                 if auth.is_enabled and password_hash not in checked_hashes:
                     checked_hashes.add(password_hash)
-                    if await self._passwords.verify(password_hash, request.password) and user is not None:
+                    is_correct = await self._passwords.verify(password_hash, request.password)
+                    if is_correct and user is not None:
                         return user
         if not auth.is_enabled:
             raise AuthRejected("authentication is not enabled")
@@ -83,7 +85,8 @@ class AuthService(Pipeline):
         command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
         # The state machine answers every auth command with an AuthStatusResponse, of which only the header is used.
         applied = await self.write_one(command, context)
-        response: Message = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))(header=applied.header)
+        response_class = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))
+        response: Message = response_class(header=applied.header)
         return response
 
     async def _hash_password(
@@ -92,7 +95,8 @@ class AuthService(Pipeline):
         """Replace the password by its hash. As in etcd, a change to an empty password blocks the user's logins."""
         if request.hashedPassword:
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: hashedPassword is not supported; send the password")
-        password, request.password = request.password, ""
+        password = request.password
+        request.password = ""
         is_unusable = request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else not password
         if not is_unusable:
             # Hashing is queued per user name. Use an empty name, so that the change does not wait behind attempts to
@@ -145,7 +149,8 @@ class AuthService(Pipeline):
 
         def check() -> None:
             auth = self._backend.store.auth
-            if (caller := auth.user_with_principal(context.principal)) is None or not is_own(caller):
+            caller = auth.user_with_principal(context.principal)
+            if caller is None or not is_own(caller):
                 auth.check_root(context.principal)
 
         def build() -> ResponseT:

@@ -46,7 +46,10 @@ class TokenProvider(Pipeline):
         """Return the token's principal and keep the token alive, or return None if it is not valid on this node."""
         digest = _digest(token.partition(".")[0])
         found = self._backend.store.auth.tokens.get(digest)
-        if found is None or (remaining_s := found.expires_at_s - time.time()) <= 0:
+        if found is None:
+            return None
+        remaining_s = found.expires_at_s - time.time()
+        if remaining_s <= 0:
             return None
         if remaining_s < self._ttl_s and digest not in self._renewals:
             self._renewals[digest] = asyncio.create_task(self._renew(digest, found.principal))

@@ -1,7 +1,8 @@
 """Counts the items of an encoded request, so that one with too many can be refused before it is parsed.
 
-Protobuf's parser cannot be paused, and turns an item of two bytes into an object of 150. Here it only splits each level
-of a request into byte strings, which is several times cheaper, and the next level is split only if the count allows.
+Protobuf's parser cannot be paused, and turns an item of two bytes into an object of 150 bytes. This module uses the
+parser only to split one level of a request into byte strings, which is several times cheaper. It splits the next level
+only if the count is still within the limit.
 """
 
 from typing import Any, Final
@@ -53,10 +54,14 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
         descriptor, data, parents, depth = pending.pop()
         parts = _Splitter.FromString(data)
         for field in descriptor.fields:
-            if field.message_type is None or not (values := getattr(parts, f"f{field.number}")):
+            if field.message_type is None:
+                continue
+            values = getattr(parts, f"f{field.number}")
+            if not values:
                 continue
             # A singular field can also occur any number of times, and each may become a new object.
-            items += _SPLIT_ITEMS + max(0, len(values) - (0 if is_repeated(field) else parents))
+            counted_with_parents = 0 if is_repeated(field) else parents
+            items += _SPLIT_ITEMS + max(0, len(values) - counted_with_parents)
             if items > items_max or depth == _DEPTH_MAX:
                 return True
             if any(child.message_type for child in field.message_type.fields):

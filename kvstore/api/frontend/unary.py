@@ -1,8 +1,8 @@
 """Unary gRPC calls that have arrived complete. Each joins a group, whose task decodes them and encodes their answers.
 
-A task, a deadline and a wake-up per call would cost more than a small request. A *group* therefore has the calls with
-equal headers that arrive before its task starts, which may be just one. A call that would hold up the others leaves for
-a group of its own. A cancelled call may still be executed, unless its whole group is cancelled.
+A task, a deadline and a wake-up per call would cost more than a small request, so calls share them. A *group* is the
+calls with equal headers that arrive before the group's task starts; often there is only one. A call that would hold up
+the others moves to a group of its own. A cancelled call may still be executed, unless its whole group is cancelled.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from kvstore.net.http2 import RequestHeaders
 GROUP_CALLS_MAX: Final = 256
 GROUP_BYTES_MAX: Final = 1 << 20
 CALL_BYTES: Final = 1024
-"""The memory of a call apart from its message. It covers the further copies of a small request."""
+"""The memory charged for a call besides its encoded request. For a small request, this covers the decoded copies."""
 
 
 class _Connection(Protocol):
@@ -104,8 +104,8 @@ class CallGroup:
         self._dispatcher = dispatcher
         self._method = method
         self._key = key
-        self._calls: dict[Call, None] = {}  # those that have not been answered
-        self._awaited_count = 0  # those of them that have not been cancelled
+        self._calls: dict[Call, None] = {}  # an ordered set of the unanswered calls
+        self._awaited_count = 0  # the number of unanswered calls that have not been cancelled
         self._received_bytes = 0
         self._succeeded_count = 0  # since the last flush
         self._unflushed: dict[_Connection, None] = {}
@@ -127,13 +127,17 @@ class CallGroup:
         """
         context = self.context
         caller = connection.account.caller
-        if self.is_full or self._is_shared or context.account is connection.account:
-            return not self.is_full
-        if not self._dispatcher.identify(context) or context.account.caller is not caller:
+        if self.is_full:
+            return False
+        if self._is_shared or context.account is connection.account:
+            return True
+        is_identified = self._dispatcher.identify(context)
+        if not is_identified or context.account.caller is not caller:
             return False  # the headers do not log in as that caller
         assert self._task is not None
         shared = context.account.scheduler.shared_account(caller)
-        if not shared.adopt(self._task):
+        is_adopted = shared.adopt(self._task)
+        if not is_adopted:
             return False
         context.account = shared
         context.can_build_response = shared.can_build_response
@@ -282,14 +286,14 @@ class CallGroup:
             assert self._measurement is not None
             self._measurement.end(1, response.code)
         elif response is not None:
-            if not self._unflushed and self._calls:  # the others may have to wait
+            if not self._unflushed and self._calls:  # this response must not wait for the remaining calls
                 self._dispatcher.loop.call_soon(self._flush)
             self._unflushed[call.connection] = None
             self._succeeded_count += 1
 
     def _fail(self, error: ApiError) -> None:
         for index, call in enumerate(list(self._calls)):
-            if index:  # whatever has raised a denial has audited it once
+            if index:  # the code that raised a denial has already written the first call's record
                 call.audit(error.message)
             self.finish(call, error)
 

@@ -29,7 +29,7 @@ _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys a
 
 
 class SessionReads:
-    """Executes the reads of one stream, those of each message in a task, and adds their responses to `buffer`."""
+    """Executes the reads of one stream, with one task per message, and adds their responses to `buffer`."""
 
     def __init__(self, pipeline: Pipeline, buffer: ResponseBuffer, context: Context, metrics: RequestMetrics) -> None:
         self.context = context
@@ -40,7 +40,7 @@ class SessionReads:
         self._tasks: dict[asyncio.Task[None], int] = {}  # maps each task to its message's size in bytes
         self._request_bytes = 0
         self.failure: BaseException | None = None
-        """What the stream must fail with, or reads stay unanswered."""
+        """The error that must end the stream, because some requests will never be answered."""
 
     def start(self, batch: ClientBatch) -> None:
         """Start serving the reads and gets of `batch`."""
@@ -59,7 +59,8 @@ class SessionReads:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._request_bytes -= self._tasks.pop(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
             self.failure = self.failure or error
             self.buffer.wake_sender()
 

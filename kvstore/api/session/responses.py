@@ -40,7 +40,7 @@ class ResponseBuffer:
 
     def wake_sender(self) -> None:
         """Wake the task that sends the responses, and count them against the account."""
-        copies_bytes = 2 * min(self.read_response_bytes, UNSENT_READ_BYTES_MAX)  # that sending them will make
+        copies_bytes = 2 * min(self.read_response_bytes, UNSENT_READ_BYTES_MAX)  # sending copies the responses
         self._reservation.set(self.read_response_bytes + self.write_response_bytes + copies_bytes)
         self._wakeup.set()
 
@@ -57,10 +57,10 @@ class ResponseBuffer:
             self.read_response_bytes += added.ByteSize()
             return
         size = sum(map(len, response))
-        prefix = ReadResponse(read_id=read_id).SerializeToString() + field_prefix(
-            [ReadResponse.RANGE_FIELD_NUMBER], size
-        )
-        self._encoded_ranges += (field_prefix([ServerBatch.READS_FIELD_NUMBER], len(prefix) + size) + prefix, *response)
+        read_prefix = ReadResponse(read_id=read_id).SerializeToString()
+        read_prefix += field_prefix([ReadResponse.RANGE_FIELD_NUMBER], size)
+        batch_prefix = field_prefix([ServerBatch.READS_FIELD_NUMBER], len(read_prefix) + size)
+        self._encoded_ranges += (batch_prefix + read_prefix, *response)
         self.read_response_bytes += size
 
     def add_read_error(self, read_id: int, rejection: Rejection) -> None:

@@ -35,7 +35,7 @@ class SessionService(Pipeline):
         self.leader_monitor = NoLeaderMonitor(backend)
         super().__init__(backend, leader_guard=self.leader_monitor.fail_if_leaderless)
         self._metrics = metrics or RequestMetrics()
-        self._streams: dict[int, SessionStream] = {}  # the newest of each session on this node
+        self._streams: dict[int, SessionStream] = {}  # the newest stream of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
         self._report_due_at = 0.0
@@ -55,8 +55,8 @@ class SessionService(Pipeline):
         first = await anext(batches, None)
         if first is None:
             return
-        # Requests are not allowed yet: neither writes (`entries`) nor reads (`reads` and `gets`).
-        if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
+        has_requests = bool(first.entries or first.reads or first.HasField("gets"))
+        if has_requests or not first.HasField("open"):
             raise ApiError(
                 Code.INVALID_ARGUMENT, "kvstore: the first message of a session stream must contain only open"
             )
@@ -93,8 +93,11 @@ class SessionService(Pipeline):
             await stream.wait_closed()
 
     def _report_progress(self) -> None:
-        """Keep the clients whose writes are waiting from resending them: the copies would join the same queue."""
-        if self._streams and (now := asyncio.get_running_loop().time()) >= self._report_due_at:
+        """Tell clients with pending writes that the node is advancing, so that they do not send the writes again."""
+        if not self._streams:
+            return
+        now = asyncio.get_running_loop().time()
+        if now >= self._report_due_at:
             self._report_due_at = now + NO_LEADER_DELAY_S
             for stream in self._streams.values():
                 stream.report_progress()
@@ -124,14 +127,16 @@ class SessionService(Pipeline):
 
     def _owns_session(self, request: Open, context: Context) -> bool:
         # A session from before authentication was enabled has no user, and belongs to whoever has its token.
-        if self._backend.store.auth.is_enabled and request.token[_TOKEN_BYTES:] not in (b"", self._user_id(context)):
+        owner_id = request.token[_TOKEN_BYTES:]
+        if self._backend.store.auth.is_enabled and owner_id not in (b"", self._user_id(context)):
             return False
-        return request.cluster_id == self._backend.header_fields().cluster_id and secrets.compare_digest(
+        is_same_cluster = request.cluster_id == self._backend.header_fields().cluster_id
+        return is_same_cluster and secrets.compare_digest(
             _hash_token(request.token), self._backend.store.session_token_hash(request.session)
         )
 
     async def _open_session(self, token: bytes, context: Context, *, is_transient: bool) -> int:
-        """Open a session, however slow the leader is. A node without one fails, so that the client can try another."""
+        """Open a session and return its id. Without a leader, raise `NoLeader` so that the client tries elsewhere."""
         with self.leader_monitor.fail_if_leaderless():
             replaces = self._finished.pop() if self._finished else 0
             opening = self._backend.open_session(_hash_token(token), is_transient=is_transient, replaces=replaces)

@@ -67,7 +67,8 @@ class SessionStream:
         self._pending: dict[int, _Write] = {}  # by sequence number
         # With `consensus_s=inf`, the slow-request log attributes a write's whole duration to waiting for consensus.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
-        self._has_sent_leader_urls = self._has_progress = False
+        self._has_sent_leader_urls = False
+        self._has_progress = False
         self._window = context.account.scheduler.writes
         self._reservation = Reservation(context.account)
         self._reader = context.account.spawn(self._receive(batches))
@@ -98,7 +99,8 @@ class SessionStream:
             self._add_header_and_leader(batch)
             # Results of simple puts and gets have compact fields of their own. All others are in `writes` and `reads`.
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
-            has_progress, self._has_progress = self._has_progress, False
+            has_progress = self._has_progress
+            self._has_progress = False
             if encoded_ranges:  # range results that are already serialized; the parts are sent as one message
                 yield [batch.SerializeToString(), *encoded_ranges]
             elif has_responses or has_progress or batch.HasField("leader"):
@@ -152,11 +154,15 @@ class SessionStream:
 
     def reject_unproposed_writes(self) -> None:
         """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
-        withdrawn = [sequence for sequence in self._pending if self._backend.withdraw_write(self._session, sequence)]
+        withdrawn = []
+        for sequence in self._pending:
+            is_withdrawn = self._backend.withdraw_write(self._session, sequence)
+            if is_withdrawn:
+                withdrawn.append(sequence)
         self.reject(withdrawn, NoLeader())
 
     def on_cannot_apply(self) -> None:
-        """End the stream, so that the client resumes it elsewhere. One that returns can still read serializably."""
+        """End the stream, so that the client resumes it elsewhere. A new stream here serves only stale reads."""
         self.reads.failure = CannotApply(self._backend.cannot_apply)
         self.buffer.wake_sender()
 
@@ -168,13 +174,16 @@ class SessionStream:
     def on_results(self, responses: Sequence[tuple[int, Result]], *, is_from_log: bool = True) -> None:
         """Buffer the results of writes, given as (sequence number, result)."""
         for sequence, result in responses:
-            # A late result for an earlier stream must not end a retry that is still in the pipeline.
-            if (write := self._pending.get(sequence)) is not None and (write.is_submitted or not is_from_log):
-                self._untrack(write)
-                write.record(result)
-                if write.ticket is not None:
-                    self._window.leave(write.ticket, is_applied=type(result) is not Rejection)
-                self.buffer.add_write_result(sequence, result, write.count)
+            write = self._pending.get(sequence)
+            if write is None:
+                continue
+            if is_from_log and not write.is_submitted:
+                continue  # a late result for an earlier stream must not end a retry that is still in the pipeline
+            self._untrack(write)
+            write.record(result)
+            if write.ticket is not None:
+                self._window.leave(write.ticket, is_applied=type(result) is not Rejection)
+            self.buffer.add_write_result(sequence, result, write.count)
         self._count_writes()
         self.buffer.wake_sender()
 
@@ -194,7 +203,7 @@ class SessionStream:
             if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
                 self._start_reads(batch)
                 await self.reads.wait_for_capacity()
-            del batch  # it is no longer counted while the stream is idle
+            del batch  # or an idle stream would keep it, uncounted
 
     async def _decode_writes(self, batch: ClientBatch) -> None:
         self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
@@ -204,7 +213,8 @@ class SessionStream:
         count = 0
         size_bytes = 0
         for entry in batch.entries[:]:
-            self._check_protocol(entry, command := entry.WhichOneof("command") or "")
+            command = entry.WhichOneof("command") or ""
+            self._check_protocol(entry, command)
             if entry.sequence in self._pending:
                 continue  # the response to the pending copy answers this one too
             message = getattr(entry, command)
@@ -212,8 +222,8 @@ class SessionStream:
             self._check_in_flight_limits(write.count, write.size_bytes)
             write.measurement.add(write.count)
             writes.append(self._track(write))
-            count = count + write.count
-            size_bytes = size_bytes + write.size_bytes
+            count += write.count
+            size_bytes += write.size_bytes
             if write_units(count, size_bytes) >= PART_UNITS:
                 await self._write(writes)
                 writes = []
@@ -310,7 +320,7 @@ class _Write(Request[Message]):
 
     is_submitted = False
     is_command_withheld = False
-    ticket: Ticket | None = None  # the last of the writes that enter the window together has it
+    ticket: Ticket | None = None  # writes that enter the window together share a ticket, kept by the last one
 
     def __init__(self, stream: SessionStream, entry: Entry, message: Message, measurement: Measurement) -> None:
         self.stream = stream
@@ -339,7 +349,8 @@ class _Write(Request[Message]):
 
     def record(self, result: Result) -> None:
         """Count the entry's requests by their outcome, and audit the denied ones."""
-        if not (type(result) is Rejection or (type(result) is PutBatchResult and result.rejections)):
+        has_rejected_puts = type(result) is PutBatchResult and result.rejections
+        if type(result) is not Rejection and not has_rejected_puts:
             self.measurement.end(self.count)
             return
         for entry, response in zip(split_entry(self.entry), split_result(result, self.count), strict=True):

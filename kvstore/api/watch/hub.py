@@ -27,9 +27,9 @@ responses therefore carry the revision up to which the watch has received everyt
 may be ahead.
 
 **Compaction.** A quiet watch would resume at an old revision, and be canceled although it missed nothing. Each
-compaction therefore sends it a progress notification, if it was created with `progress_notify`. Other clients may take
-every response for events. A watch of a single key also continues from a compacted revision if the key provably did
-not change meanwhile.
+compaction therefore sends it a progress notification, if it was created with `progress_notify`. Other watches get none,
+because their clients may expect events in every response. A watch of a single key also continues from a compacted
+revision if the key provably did not change meanwhile.
 """
 
 from bisect import bisect_left, bisect_right
@@ -96,7 +96,7 @@ class Feed:
         self._revisions: list[int] = []
         self._encoded: list[bytes] = []
         self.newest_bytes = 0  # size of the newest revision's events
-        self.newest_revision = 0  # of any event so far
+        self.newest_revision = 0  # the revision of the last event that was added
         self.oversized_revision = 0  # the last revision that was dropped for its size
 
     def add(self, revision: int, encoded: bytes, revision_bytes_max: int) -> None:
@@ -164,7 +164,7 @@ class Watch:
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False
     notified_revision: int = 0  # the revision before the start, or that of the last progress notification
-    compaction_notice_due: bool = False  # unlike `progress_due`, only an event at the current revision replaces it
+    compaction_notice_due: bool = False  # like `progress_due`, but events of older revisions do not cancel it
 
     @property
     def held_bytes(self) -> int:
@@ -176,7 +176,7 @@ class Watch:
 class WatchStream:
     """The watches of one Watch RPC. `deliver` receives encoded responses, once per call of `allow_next_delivery`.
 
-    It receives none if the next may be large, and the stream must first wait for room.
+    An empty delivery means that the next response may be large, and that the stream must first wait for memory.
     """
 
     def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None], account: Account) -> None:
@@ -223,7 +223,8 @@ class WatchStream:
         else:
             watch_id = request.watch_id or self._allocate_id()
             self._send_control(WatchResponse(watch_id=watch_id, created=True))
-            if 0 < start < store.compacted_revision and not self._hub.missed_nothing(keys, start):
+            is_compacted = 0 < start < store.compacted_revision
+            if is_compacted and not self._hub.missed_nothing(keys, start):
                 self._send_control(
                     WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.compacted_revision)
                 )
@@ -315,7 +316,8 @@ class WatchStream:
             may_be_large = (
                 watch.feed.newest_bytes > SMALL_COMMAND_BYTES or watch.next_revision < watch.feed.start_revision
             )
-            if must_wait := may_be_large and not self.account.can_build_large_response():
+            must_wait = may_be_large and not self.account.can_build_large_response()
+            if must_wait:
                 scheduled.appendleft(watch)
                 break
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
@@ -354,64 +356,72 @@ class WatchStream:
             self._hub.poll(feed)
         if watch in feed.synced_watches:  # scheduled only for a progress notification
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
-        if (
-            watch.next_revision == feed.oversized_revision
-            or watch.partial_revision.size_bytes > self._limits.revision_bytes_max
-        ):
+        has_collected_too_much = watch.partial_revision.size_bytes > self._limits.revision_bytes_max
+        if has_collected_too_much or watch.next_revision == feed.oversized_revision:
             return [self._cancel_oversized(watch)]
-        if watch.next_revision < feed.start_revision or watch.partial_revision.next_row:
-            held_bytes = watch.held_bytes
-            try:
-                encoded, next_revision = self._hub.read_history(
-                    feed.selection,
-                    watch.next_revision,
-                    watch.partial_revision,
-                    bytes_max=self._limits.response_bytes_max,
-                )
-            except Compacted as compacted:
-                if not watch.partial_revision.next_row and self._hub.missed_nothing(
-                    feed.selection.keys, watch.next_revision
-                ):
-                    watch.next_revision = self._hub.store.compacted_revision
-                    self._scheduled_watches.append(watch)
-                    return []
-                self._remove(watch)
-                cancellation = WatchResponse(
-                    watch_id=watch.id, canceled=True, compact_revision=compacted.first_revision
-                )
-                return [self._encode(cancellation, self._hub.store.revision)]
-            self.account.hold(watch.held_bytes - held_bytes)
-            self._scheduled_watches.append(watch)
-        else:
-            encoded, continue_from = feed.read(
-                watch.next_revision, until=self._hub.revision, bytes_max=self._limits.response_bytes_max
-            )
-            if continue_from is None:
-                next_revision = max(watch.next_revision, self._hub.revision + 1)
-                feed.synced_watches[watch] = None
-            else:
-                next_revision = continue_from
-                self._scheduled_watches.append(watch)
-        watch.next_revision = next_revision
+        is_behind_feed = watch.next_revision < feed.start_revision or watch.partial_revision.next_row
+        try:
+            encoded = self._advance_in_history(watch) if is_behind_feed else self._advance_in_feed(watch)
+        except Compacted as compacted:
+            return self._skip_compacted_or_cancel(watch, compacted)
         if encoded:
             watch.is_idle = watch.progress_due = False
             if watch.compaction_notice_due and self._is_synced(watch):
                 self._scheduled_watches.append(watch)  # clients resume after the last event, whatever the header says
-        elif not self._take_due_progress(watch):
-            return []
-        header = self._hub.encode_header(next_revision - 1)
+        else:
+            is_progress_due = self._take_due_progress(watch)
+            if not is_progress_due:
+                return []
+        header = self._hub.encode_header(watch.next_revision - 1)
         if sum(map(len, encoded)) <= self._limits.fragment_bytes_max:
-            if encoded and feed.watch_count > 1 and watch in feed.synced_watches:
+            others_may_reuse = feed.watch_count > 1 and watch in feed.synced_watches
+            if encoded and others_may_reuse:
                 self._hub.shared_responses[feed, start] = b"".join((header, *encoded))
         elif watch.fragment:
             return _fragments(header + watch.encoded_id, encoded, bytes_max=self._limits.fragment_bytes_max)
         return [b"".join((header, watch.encoded_id, *encoded))]
 
+    def _advance_in_history(self, watch: Watch) -> list[bytes]:
+        """Return a watch's next events from one page of the store's history, or raise `Compacted`."""
+        held_bytes = watch.held_bytes
+        encoded, watch.next_revision = self._hub.read_history(
+            watch.feed.selection, watch.next_revision, watch.partial_revision, bytes_max=self._limits.response_bytes_max
+        )
+        self.account.hold(watch.held_bytes - held_bytes)
+        self._scheduled_watches.append(watch)
+        return encoded
+
+    def _advance_in_feed(self, watch: Watch) -> list[bytes]:
+        """Return a watch's next events from its feed. If none remain after those, the watch is synced."""
+        encoded, continue_from = watch.feed.read(
+            watch.next_revision, until=self._hub.revision, bytes_max=self._limits.response_bytes_max
+        )
+        if continue_from is None:
+            watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
+            watch.feed.synced_watches[watch] = None
+        else:
+            watch.next_revision = continue_from
+            self._scheduled_watches.append(watch)
+        return encoded
+
+    def _skip_compacted_or_cancel(self, watch: Watch, compacted: Compacted) -> list[bytes]:
+        """Move a watch past a compaction if it missed nothing. Otherwise remove it, and return its cancellation."""
+        is_between_revisions = not watch.partial_revision.next_row
+        if is_between_revisions and self._hub.missed_nothing(watch.feed.selection.keys, watch.next_revision):
+            watch.next_revision = self._hub.store.compacted_revision
+            self._scheduled_watches.append(watch)
+            return []
+        self._remove(watch)
+        cancellation = WatchResponse(watch_id=watch.id, canceled=True, compact_revision=compacted.first_revision)
+        return [self._encode(cancellation, self._hub.store.revision)]
+
     def _take_due_progress(self, watch: Watch) -> bool:
         """Return whether to send a progress notification now, and if so record it."""
-        if not (watch.progress_due or watch.compaction_notice_due) or watch not in watch.feed.synced_watches:
+        is_requested = watch.progress_due or watch.compaction_notice_due
+        if not is_requested or watch not in watch.feed.synced_watches:
             return False
-        is_due = watch.progress_due or max(watch.notified_revision, watch.feed.newest_revision) < self._hub.revision
+        client_revision = max(watch.notified_revision, watch.feed.newest_revision)
+        is_due = watch.progress_due or client_revision < self._hub.revision
         watch.progress_due = watch.compaction_notice_due = False
         if not self._is_synced(watch):  # it starts at a future revision
             return False
@@ -462,7 +472,8 @@ class WatchStream:
         return self._hub.encode_header(revision) + response.SerializeToString()
 
     def _enqueue_if_ready(self) -> None:
-        if self._is_ready and not self._is_queued and (self._control_responses or self._scheduled_watches):
+        has_work = self._control_responses or self._scheduled_watches
+        if has_work and self._is_ready and not self._is_queued:
             self._is_queued = True
             self._hub.enqueue(self)
 
@@ -500,13 +511,13 @@ class WatchHub:
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # total added since the inbox was last empty
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
-        self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # those of several keys, by creator
+        self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # feeds of key ranges, by their creator
         self._polled_feeds: dict[Feed, None] = {}  # those that may have a synced watch
         self.watch_count = 0
         self._progress_watches: dict[Watch, None] = {}  # those created with `progress_notify`
         self._compacted_revision = backend.store.compacted_revision  # the last that watches were notified of
         self._watches_to_schedule: deque[Watch] = deque()
-        self._ready_streams: dict[object, deque[WatchStream]] = {}  # by caller, the next one first
+        self._ready_streams: dict[object, deque[WatchStream]] = {}  # by caller, in the order of their turns
         self._progress_requests: dict[WatchStream, int] = {}  # the revision that each stream must reach
         self._history = HistoryCache(backend, limits)
         self.response_budget = 0  # how many more responses the current step may build
@@ -610,16 +621,19 @@ class WatchHub:
     def missed_nothing(self, keys: Interval, revision: int) -> bool:
         """Return whether `keys` certainly did not change from a compacted `revision` through the compaction.
 
-        Only a single key that exists can tell: compaction leaves no trace of a deletion.
+        This can be known only for a single key that still exists, because compaction leaves no trace of a deletion.
         """
-        return keys.end == keys.start + b"\0" and self.store.is_unchanged_until_compaction(keys.start, since=revision)
+        return is_one_key(keys) and self.store.is_unchanged_until_compaction(keys.start, since=revision)
 
     def subscribe(self, selection: Selection, caller: object) -> Feed:
         """Register one more watch for `selection`, and return its feed."""
         if not self.watch_count:
             self.queue_new_changes()
         self.watch_count += 1
-        feed = (self._feeds.get(selection.keys) or {}).get(selection) or self._create_feed(selection, caller)
+        feeds = self._feeds.get(selection.keys) or {}
+        feed = feeds.get(selection)
+        if feed is None:
+            feed = self._create_feed(selection, caller)
         feed.watch_count += 1
         return feed
 
@@ -628,25 +642,29 @@ class WatchHub:
         keys = selection.keys
         if not is_one_key(keys):
             ranges = self._ranges_by_caller.get(caller) or IntervalTree()
-            if (own := ranges.get(keys)) is None:
+            own = ranges.get(keys)
+            if own is None:
                 if ranges.overlaps_at_least(keys, self.limits.overlapping_ranges_max):
                     feed.is_polled = True
                     return feed
-                ranges.add(keys, own := set())
+                own = set()
+                ranges.add(keys, own)
             own.add(feed)
             self._ranges_by_caller[caller] = ranges
-        if (feeds := self._feeds.get(keys)) is None:
-            self._feeds.add(keys, feeds := {})
+        feeds = self._feeds.get(keys)
+        if feeds is None:
+            feeds = {}
+            self._feeds.add(keys, feeds)
         feeds[selection] = feed
         return feed
 
     def poll(self, feed: Feed) -> None:
-        """Send the watch of a polled feed to the history for all revisions so far, and wake it at the next one."""
+        """Make a polled feed's watch read all revisions so far from the history, and wake it at the next revision."""
         feed.start_revision = self.revision + 1
         self._polled_feeds[feed] = None
 
     def _wake_polled(self) -> None:
-        """Call this just before `revision` advances."""
+        """Schedule the synced watches of polled feeds. Call this just before `revision` advances."""
         for feed in self._polled_feeds:
             self._watches_to_schedule += feed.wake(revision=self.revision + 1)
         self._polled_feeds.clear()
@@ -672,7 +690,10 @@ class WatchHub:
 
     def _forget_range(self, feed: Feed) -> None:
         ranges = self._ranges_by_caller.get(feed.creator)
-        if ranges is not None and (own := ranges.get(feed.selection.keys)) is not None:
+        if ranges is None:
+            return
+        own = ranges.get(feed.selection.keys)
+        if own is not None:
             own.remove(feed)
             if not own:
                 ranges.remove(feed.selection.keys)
@@ -705,7 +726,8 @@ class WatchHub:
         encoded = partial.encoded
         store = self.store
         prev_kv = selection.prev_kv
-        size = complete = 0  # complete: the number of events before `revision`
+        size = 0
+        complete = 0  # the number of events before `revision`
         for change in selection.filter(changes):
             if change.revision != revision:
                 revision = change.revision
@@ -767,8 +789,10 @@ class WatchHub:
         self._next_revision_to_copy, self._next_row_to_copy = self.store.changes.position_after(changes[-1])
 
     def _send_requested_progress(self) -> None:
-        for stream in [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]:
-            if stream.try_send_progress():
+        due = [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]
+        for stream in due:
+            is_sent = stream.try_send_progress()
+            if is_sent:
                 del self._progress_requests[stream]
 
     def _match_inbox(self) -> None:
@@ -792,8 +816,10 @@ class WatchHub:
             encodings = [b"", b""]  # without and with the previous value, shared by all feeds
             for feeds in containing(change.key):
                 for selection, feed in feeds.items():
-                    if (selection.puts if change.version else selection.deletes) and revision >= feed.start_revision:
-                        if not (encoded := encodings[selection.prev_kv]):
+                    passes_filters = selection.puts if change.version else selection.deletes
+                    if passes_filters and revision >= feed.start_revision:
+                        encoded = encodings[selection.prev_kv]
+                        if not encoded:
                             previous = store.changes.encoded_prev_kv(change) if selection.prev_kv else b""
                             encoded = encodings[selection.prev_kv] = encode_event(change, previous)
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
@@ -803,8 +829,13 @@ class WatchHub:
         self._matched_revision = revision
         if not inbox:
             self._inbox_bytes = 0
-        if revision == (inbox[0].revision if inbox else self._next_revision_to_copy):
-            return  # more events of this revision follow
+        next_change_revision = inbox[0].revision if inbox else self._next_revision_to_copy
+        if next_change_revision != revision:
+            self._publish(revision)
+
+    def _publish(self, revision: int) -> None:
+        """Make the feeds' events visible up to `revision`, which is completely matched, and wake their watches."""
+        feeds_to_wake = self._feeds_to_wake
         for feed, first in feeds_to_wake.items():
             self._watches_to_schedule += feed.wake(revision=first)
         if revision != self.revision:
@@ -813,8 +844,9 @@ class WatchHub:
         self._feeds_to_wake = {}
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
         # Drop compacted events sooner than others, but not at once, which would cancel watches that lag only slightly.
-        has_compacted_events = self._recent_start <= store.compacted_revision
-        if self._recent_bytes > self.limits.feed_bytes_max // (_COMPACTED_TRIM_DIVISOR if has_compacted_events else 2):
+        has_compacted_events = self._recent_start <= self.store.compacted_revision
+        divisor = _COMPACTED_TRIM_DIVISOR if has_compacted_events else 2
+        if self._recent_bytes > self.limits.feed_bytes_max // divisor:
             self._trim_feeds()
 
     def _trim_feeds(self) -> None:

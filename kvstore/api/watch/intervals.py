@@ -72,7 +72,7 @@ class IntervalTree(Generic[T]):
         return found
 
     def overlaps_at_least(self, interval: Interval, count: int) -> bool:
-        """Return whether `count` or more intervals of several keys share a key with `interval`."""
+        """Return whether `interval` overlaps at least `count` ranges in the tree. Single keys do not count."""
         start, end = _order(interval)
         stack = [self._root]
         while stack and count > 0:
@@ -80,14 +80,16 @@ class IntervalTree(Generic[T]):
             if node is None or node.max_end <= (False, start):
                 continue
             stack.append(node.left)
-            if (False, node.order[0]) < end:
+            node_start, node_end = node.order
+            if (False, node_start) < end:
                 stack.append(node.right)
-                count -= node.order[1] > (False, start)
+                if node_end > (False, start):
+                    count -= 1
         return count <= 0
 
 
 def is_one_key(interval: Interval) -> bool:
-    """Return whether only its start lies in the interval."""
+    """Return whether the interval contains exactly one key."""
     return interval.end == interval.start + b"\0"
 
 

@@ -1,6 +1,6 @@
 """etcd's Watch service: connects gRPC streams to the `WatchHub`, which matches changes to watches.
 
-The hub works in short steps. They are the slices of a shared account, so the hub takes turns like one more caller.
+The hub works in short steps. They are charged to an account of its own, so the hub takes turns like a caller.
 """
 
 import asyncio
@@ -104,18 +104,21 @@ class WatchService(Service):
     def _enforce_revocations(self) -> None:
         """End the watches that are no longer permitted. This must precede every delivery of events."""
         auth = self._backend.store.auth
-        if (version := (auth.is_enabled, auth.revision)) == self._auth_version:
+        version = (auth.is_enabled, auth.revision)
+        if version == self._auth_version:
             return
         self._auth_version = version
         for call in self._calls:
             try:
-                if call.stream.cancel_forbidden(auth.permissions(call.context.principal).readable, _DENIED_REASON):
+                readable = auth.permissions(call.context.principal).readable
+                canceled_count = call.stream.cancel_forbidden(readable, _DENIED_REASON)
+                if canceled_count:
                     call.context.audit_denial(PermissionDenied.message)
             except AccessDenied as error:
                 call.fail(error)
 
     def _end_streams(self) -> None:
-        """Make the clients resume elsewhere, and with them those that wait for a lock or observe an election."""
+        """Fail all streams, so that their clients resume elsewhere. That includes the waits of locks and elections."""
         for call in self._calls:
             call.fail(CannotApply(self._backend.cannot_apply))
 
@@ -169,7 +172,8 @@ class _WatchCall:
             match request.WhichOneof("request_union"):
                 case "create_request":
                     await account.wait_until(account.can_create_watch)
-                    if await self._service.may_watch(request.create_request, self.context):
+                    is_permitted = await self._service.may_watch(request.create_request, self.context)
+                    if is_permitted:
                         stream.create(request.create_request)
                     else:
                         stream.reject_create(_DENIED_REASON)
@@ -191,7 +195,8 @@ class _WatchCall:
     def on_reader_done(self, reader: "asyncio.Future[None]") -> None:
         if reader.cancelled():
             return
-        if (error := reader.exception()) is not None:
+        error = reader.exception()
+        if error is not None:
             if isinstance(error, ApiError):
                 drop_tracebacks(error)  # in case the stream is cancelled before it raises the error
             self.fail(error)
@@ -209,7 +214,8 @@ class _WatchCall:
             self._waiter = asyncio.get_running_loop().create_future()
             self.stream.allow_next_delivery()
             self._service.wake()
-            if (responses := await self._waiter) != []:
+            responses = await self._waiter
+            if responses != []:  # an empty delivery asks the stream to wait for memory
                 return responses
             await self.context.account.wait_until(self.context.account.can_build_large_response)
         raise self._error

@@ -82,6 +82,14 @@ async def test_batch_shares_one_entry_or_read_index():
         assert ranges[4].kvs[0].mod_revision == 6
 
 
+async def test_ranges_that_leave_their_batch_keep_its_read_index():
+    async with serve() as server, http2_client(server) as client:
+        request = get(b"a", range_end=b"z").SerializeToString()
+        ranges = [client.call(request, headers=RANGE_HEADERS) for _ in range(3)]
+        assert await client.statuses(*ranges) == [Code.OK] * 3
+        assert server.replica.read_index_requests == 1
+
+
 async def test_calls_beyond_the_limit_of_a_batch_follow_in_order():
     async with serve() as server, http2_client(server) as client:
         await client.statuses(client.call(get(b"a").SerializeToString(), headers=RANGE_HEADERS))

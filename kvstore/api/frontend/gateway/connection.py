@@ -100,7 +100,7 @@ ANONYMOUS_TIMEOUT_S: Final = 10.0
 IDLE_TIMEOUT_S: Final = 300.0
 
 _WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
-_CHECK_BYTES_MAX: Final = 200
+_HEALTH_URL_BYTES_MAX: Final = 200
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
 _EMPTY: Final = HttpResponse(200, _TEXT, b"")
@@ -172,7 +172,10 @@ class HttpConnection(asyncio.Protocol):
         """Wait until the connection and its handler have ended, aborting them after `timeout_s`."""
         await asyncio.wait((self._closed,), timeout=timeout_s)
         self._transport.abort()
-        await asyncio.wait((self._closed, *((self._handler_task,) if self._handler_task else ())))
+        pending = [self._closed]
+        if self._handler_task is not None:
+            pending.append(self._handler_task)
+        await asyncio.wait(pending)
 
     def abort(self) -> None:
         """Close the connection and discard its buffers."""
@@ -191,7 +194,8 @@ class HttpConnection(asyncio.Protocol):
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is in progress."""
-        return None if self._handler_task or self._transport.get_write_buffer_size() else self._last_request_at
+        is_busy = self._handler_task is not None or self._transport.get_write_buffer_size() > 0
+        return None if is_busy else self._last_request_at
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport and identify the client."""
@@ -242,7 +246,8 @@ class HttpConnection(asyncio.Protocol):
         if self._handler_task is not None:
             self._handler_task.cancel()
         self._closed.set_result(None)
-        on_closed, self._on_closed = self._on_closed, lambda: None  # a reference cycle would keep the buffers alive
+        on_closed = self._on_closed
+        self._on_closed = lambda: None  # a reference cycle would keep the buffers alive
         on_closed()
 
     def _count_buffers(self) -> None:
@@ -260,7 +265,7 @@ class HttpConnection(asyncio.Protocol):
         self._timer = self._loop.call_later(seconds, self._time_out)
 
     def _time_out(self) -> None:
-        if self._scheduled.is_waiting_for_memory:  # it is the node that is late
+        if self._scheduled.is_waiting_for_memory:  # the node has stopped reading, so the client is not to blame
             self._set_timeout(self._request_timeout_s)
         else:
             self.abort()
@@ -275,35 +280,18 @@ class HttpConnection(asyncio.Protocol):
                 return
             match event:
                 case h11.Request():
-                    self._request = event
-                    if (rejection := _check_head(event)) is not None:
-                        self._reject_and_close(rejection)
-                        return
-                    if self._routes and self._account.is_anonymous and event.method == b"POST":
-                        self._dispatcher.identify(self._context(event))  # before a large body arrives
+                    self._on_head(event)
                 case h11.Data():
-                    steps = len(self._body) // UPLOAD_PROGRESS_BYTES
-                    self._body += event.data
-                    if len(self._body) // UPLOAD_PROGRESS_BYTES > steps and not self._account.is_anonymous:
-                        self._set_timeout(self._request_timeout_s)
+                    self._add_to_body(event.data)
                     if len(self._body) > self._body_bytes_max:
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return
                     if self._account.is_slice_over():
-                        self._expect_rest_of_body()  # or what has arrived would count twice, and wait for memory
+                        self._expect_rest_of_body()  # otherwise the bytes received so far would be counted twice
                         self._scheduled.defer(self._parse_request)
                         return
                 case h11.EndOfMessage():
-                    self._scheduled.expect(0)
-                    self._timer.cancel()
-                    assert self._request is not None, "end of message without a request"
-                    # A health check needs several steps. On a new connection, which has paid for it, they do not wait.
-                    target = self._request.target
-                    is_check = self._is_new and target.startswith(HEALTH_PATHS) and len(target) <= _CHECK_BYTES_MAX
-                    self._is_new = False
-                    work = self._handle_request(self._request, bytes(self._body))
-                    self._handler_task = (UNMETERED if is_check else self._account).spawn(work)
-                    self._body.clear()
+                    self._start_handler()
                 case h11.ConnectionClosed():
                     self._close_transport()
                     return
@@ -312,6 +300,36 @@ class HttpConnection(asyncio.Protocol):
                     if self._http.they_are_waiting_for_100_continue:
                         self._send(h11.InformationalResponse(status_code=100, headers=[]))
                     return
+
+    def _on_head(self, request: h11.Request) -> None:
+        self._request = request
+        rejection = _check_head(request)
+        if rejection is not None:
+            self._reject_and_close(rejection)
+            return
+        may_call_api = bool(self._routes) and request.method == b"POST"
+        if may_call_api and self._account.is_anonymous:
+            self._dispatcher.identify(self._context(request))  # before a large body arrives
+
+    def _add_to_body(self, data: bytes | bytearray) -> None:
+        """Append to the body. A caller that has logged in gets more time for every `UPLOAD_PROGRESS_BYTES`."""
+        steps_before = len(self._body) // UPLOAD_PROGRESS_BYTES
+        self._body += data
+        has_progressed = len(self._body) // UPLOAD_PROGRESS_BYTES > steps_before
+        if has_progressed and not self._account.is_anonymous:
+            self._set_timeout(self._request_timeout_s)
+
+    def _start_handler(self) -> None:
+        assert self._request is not None, "end of message without a request"
+        self._scheduled.expect(0)
+        self._timer.cancel()
+        target = self._request.target
+        is_health_check = target.startswith(HEALTH_PATHS) and len(target) <= _HEALTH_URL_BYTES_MAX
+        # A health check takes several turns. A new connection has already been charged, so its check skips the queue.
+        account = UNMETERED if is_health_check and self._is_new else self._account
+        self._is_new = False
+        self._handler_task = account.spawn(self._handle_request(self._request, bytes(self._body)))
+        self._body.clear()
 
     def _expect_rest_of_body(self) -> None:
         if self._request is not None:
@@ -365,9 +383,9 @@ class HttpConnection(asyncio.Protocol):
         """Build a call context. As in etcd, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
         metadata = []
         for name, value in request.headers:
-            key = name.decode("ascii").removeprefix("grpc-metadata-")
-            if key == "authorization" or key != name.decode("ascii"):
-                metadata.append((key, value.decode("latin-1")))
+            header = name.decode("ascii")
+            if header == "authorization" or header.startswith("grpc-metadata-"):
+                metadata.append((header.removeprefix("grpc-metadata-"), value.decode("latin-1")))
         return Context(
             metadata=metadata, stopping=self._dispatcher.stopping, caller=self._caller, account=self._account
         )
@@ -377,14 +395,15 @@ class HttpConnection(asyncio.Protocol):
             self._close_transport()
             return
         self._http.start_next_cycle()
-        self._received_bytes = len(self._http.trailing_data[0])
+        pipelined, has_input_ended = self._http.trailing_data
+        self._received_bytes = len(pipelined)
         self._pipelined_bytes = 0
         self._count_buffers()
         self._request = None
         self._last_request_at = self._loop.time()
         self._is_between_requests = not self._received_bytes
         self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else self._request_timeout_s)
-        if self._received_bytes or self._http.trailing_data[1]:  # the latter is the end of the input
+        if pipelined or has_input_ended:
             self._scheduled.defer(self._parse_request)
         self._transport.resume_reading()
 
@@ -448,7 +467,8 @@ class HttpConnection(asyncio.Protocol):
             try:
                 with closing(Reservation(self._account)) as reservation:
                     requests = self._in_slices(await self._decode(method, body, context, reservation))
-                    async with aclosing(self._dispatcher.stream_handler(method)(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
+                    responses = self._dispatcher.stream_handler(method)(requests, context)
+                    async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                         async for item in responses:
                             if not head_sent:
                                 head_sent = True
@@ -478,7 +498,7 @@ class HttpConnection(asyncio.Protocol):
         for item in items:
             with closing(Reservation(self._account)) as reservation:
                 self._send(h11.Data(data=await self._encode_result(method, item, reservation)))
-                # The socket's buffer now counts the line. A message lives on in its handler, which does not count it.
+                # The line now counts as part of the socket's buffer. The handler still holds the message.
                 reservation.set(item.ByteSize() if isinstance(item, Message) else 0)
                 await self._can_write.wait()
 
@@ -519,7 +539,8 @@ def _head(
 def _check_head(request: h11.Request) -> HttpResponse | None:
     """Return the error response if the request's head is too large or its framing is ambiguous."""
     # h11 limits only the size of an incomplete head.
-    if len(request.target) + sum(len(name) + len(value) for name, value in request.headers) > HEAD_BYTES_MAX:
+    header_bytes = sum(len(name) + len(value) for name, value in request.headers)
+    if len(request.target) + header_bytes > HEAD_BYTES_MAX:
         return _HEAD_TOO_LARGE
     names = {name for name, _ in request.headers}
     return _AMBIGUOUS_FRAMING if {b"content-length", b"transfer-encoding"} <= names else None
@@ -533,7 +554,8 @@ def _is_cross_origin(request: h11.Request) -> bool:
     proxy that rewrites `Host`, but browsers send it only over TLS or loopback.
     """
     headers = dict(request.headers)
-    if (site := headers.get(b"sec-fetch-site")) is not None:
+    site = headers.get(b"sec-fetch-site")
+    if site is not None:
         return site not in (b"same-origin", b"none")
     return b"origin" in headers and headers[b"origin"].partition(b"://")[2] != headers.get(b"host")
 

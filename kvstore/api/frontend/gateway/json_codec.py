@@ -42,7 +42,7 @@ _HTTP_STATUS: Final = {
 
 REQUESTS_PER_BODY_MAX: Final = 1024
 JSON_ITEMS_MAX: Final = 200_000
-"""Objects, arrays and commas in a body. Python's JSON parser cannot be paused, and takes about 20 ms for this many."""
+"""The most objects, arrays and commas in a body. Parsing this many takes about 20 ms, and cannot be paused."""
 _ITEM_BYTES: Final = 250  # approximate memory of one such item, as parsed JSON and as protobuf
 _SCALARS_MAX: Final = 1024  # in one array; requests have only short lists of URLs and filters
 _DEPTH_MAX: Final = 100  # as in protobuf
@@ -62,19 +62,21 @@ def encode_message(message: Message) -> bytes:
 def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -> Resumable[list[bytes]]:
     """Encode like `encode_message`, but in pieces, and add their memory to `reservation`.
 
-    A list is a range response in serialized parts, and is emptied on the way.
+    If `response` is a list, it holds the serialized parts of a range response. Each part is removed once encoded.
     """
     pieces: list[bytes] = []
     size = sum(map(len, response)) if isinstance(response, list) else response.ByteSize()
-    # The text is counted from the start, or many responses could begin in the room that only their messages need.
+    # Reserve memory for the text now. Otherwise many responses could start, and together outgrow the limit later.
     text_bytes = size * 4 // 3  # in base64
     reservation.add(size + text_bytes)
     if isinstance(response, list):
         # The last part has the header and the count. The others have only key-value pairs.
-        pieces += (encode_message(RangeResponse.FromString(response.pop())).removesuffix(b"}"), b',"kvs":[')
+        summary = RangeResponse.FromString(response.pop())
+        pieces += (encode_message(summary).removesuffix(b"}"), b',"kvs":[')
         response.reverse()
         while response:
-            reservation.add(-len(part := response.pop()))
+            part = response.pop()
+            reservation.add(-len(part))
             yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, reservation)
         pieces[-1] = b"]}"
     else:
@@ -120,7 +122,8 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
     Raises:
         ApiError: If the body is invalid or has more than `REQUESTS_PER_BODY_MAX` values.
     """
-    if (items := body.count(b",") + body.count(b"{") + body.count(b"[")) > JSON_ITEMS_MAX:
+    items = body.count(b",") + body.count(b"{") + body.count(b"[")
+    if items > JSON_ITEMS_MAX:
         raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
     reservation.add(3 * len(body) + _ITEM_BYTES * items)
     requests: list[Message] = []
@@ -149,7 +152,8 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
     flat = {}
     nested = []
     for name, field in fields.items():  # unknown fields are ignored
-        if (item := value.get(name)) is None:
+        item = value.get(name)
+        if item is None:
             continue
         if field.message_type is None:
             flat[name] = _check_and_normalize(field, item)
@@ -164,8 +168,11 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
     yield 1
     for field, item in nested:
         target = getattr(message, field.name)
-        for part in item if is_repeated(field) else (item,):
-            yield from _decode(part, target.add() if is_repeated(field) else target, depth=depth + 1)
+        if is_repeated(field):
+            for part in item:
+                yield from _decode(part, target.add(), depth=depth + 1)
+        else:
+            yield from _decode(item, target, depth=depth + 1)
 
 
 def _check_and_normalize(field: Any, value: object) -> object:
@@ -178,13 +185,16 @@ def _check_and_normalize(field: Any, value: object) -> object:
     items = value if isinstance(value, list) else [value]
     if len(items) > _SCALARS_MAX:
         raise ValueError(f"{field.name} has more than {_SCALARS_MAX} items")
-    if (pattern := _pattern(field)) is not None:
+    pattern = _pattern(field)
+    if pattern is not None:
         for item in items:
             if isinstance(item, str) and not pattern.fullmatch(item):
                 raise ValueError(f"{field.name} cannot be {item[:40]!r}")
             if isinstance(item, bool | float):
                 raise ValueError(f"{field.name} cannot be {item}")
-    return value.replace("+", "-").replace("/", "_") if pattern is _BASE64 and isinstance(value, str) else value
+    if pattern is _BASE64 and isinstance(value, str):
+        return value.replace("+", "-").replace("/", "_")
+    return value
 
 
 @cache

@@ -84,7 +84,8 @@ class Probes:
             case ["", "metrics"]:
                 return HttpResponse(200, CONTENT_TYPE_LATEST, generate_latest(self._metrics))
             case ["", "health"]:
-                reason = await self._health(excluded, serializable=parameters.get("serializable", [""])[0] == "true")
+                serializable = parameters.get("serializable", [""])[0] == "true"
+                reason = await self._health(excluded, serializable=serializable)
                 return _json_response(
                     503 if reason else 200, {"health": "false" if reason else "true", "reason": reason}
                 )
@@ -99,10 +100,10 @@ class Probes:
     async def _health(self, excluded_alarms: Collection[str], *, serializable: bool) -> str:
         """Return why the node is unhealthy, or an empty string."""
         try:
-            for _, alarm in _alarms(await self._call("Maintenance/Status", StatusRequest())):
+            for _, alarm in _alarms(await self._status()):
                 if alarm not in excluded_alarms:
                     return f"ALARM {alarm}"
-            if not serializable:  # that form serves as a liveness probe, and a restart would not help
+            if not serializable:  # a serializable check serves as a liveness probe, and a restart would not help
                 await self._check_not_stepped_aside()
             await self._check_read(serializable=serializable)
         except _CheckFailed as error:
@@ -120,28 +121,37 @@ class Probes:
             return  # the node is verifying or repairing its data; a failed probe would get it restarted midway
 
     async def _check_read(self, *, serializable: bool) -> None:
-        if not serializable and not (await self._call("Maintenance/Status", StatusRequest())).leader:
-            raise NoLeader
+        if not serializable:
+            status = await self._status()
+            if not status.leader:
+                raise NoLeader
         await self._call("KV/Range", RangeRequest(key=b"health", keys_only=True, serializable=serializable))
 
     async def _check_not_corrupt(self) -> None:
         """Fail if this node, or at least half of the voters, has a CORRUPT alarm."""
         # Unlike in etcd, healthy members keep serving while a minority is corrupt, so they count as ready.
-        status = await self._call("Maintenance/Status", StatusRequest())
-        if corrupt := {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}:
+        status = await self._status()
+        corrupt = {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}
+        if corrupt:
             members = (await self._call("Cluster/MemberList", MemberListRequest())).members
             voters = {member.ID for member in members if not member.isLearner}
-            if status.header.member_id in corrupt or 2 * len(corrupt & voters) >= len(voters):
+            lacks_healthy_quorum = 2 * len(corrupt & voters) >= len(voters)
+            if status.header.member_id in corrupt or lacks_healthy_quorum:
                 raise _CheckFailed("alarm activated: CORRUPT")
 
     async def _check_not_stepped_aside(self) -> None:
-        for error in (await self._call("Maintenance/Status", StatusRequest())).errors:
+        status = await self._status()
+        for error in status.errors:
             if error.startswith(STEPPED_ASIDE_TAG):
                 raise _CheckFailed(STEPPED_ASIDE + error.removeprefix(STEPPED_ASIDE_TAG))
 
     async def _check_not_learner(self) -> None:
-        if (await self._call("Maintenance/Status", StatusRequest())).isLearner:
+        status = await self._status()
+        if status.isLearner:
             raise _CheckFailed("not supported for learner")
+
+    async def _status(self) -> Any:
+        return await self._call("Maintenance/Status", StatusRequest())
 
     async def _call(self, name: str, request: Message) -> Any:
         method = self._find_method(PATHS[name])

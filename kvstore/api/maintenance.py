@@ -176,7 +176,7 @@ class MaintenanceService(Pipeline):
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
-        await self._catch_up(context)
+        await self._catch_up_for_backup(context)
         await context.account.wait_until(context.account.can_build_large_response)
         store = self._backend.store
         trailer = BackupTrailer()
@@ -223,7 +223,7 @@ class MaintenanceService(Pipeline):
         while self._backend.store_maintainer.phase is Phase.IN_SLOT:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
-    async def _catch_up(self, context: Context) -> None:
+    async def _catch_up_for_backup(self, context: Context) -> None:
         """Wait until all acknowledged writes are applied here. A node without a leader cannot know that they are."""
         try:
             await self.wait_for_read_index(replace(context, timeout_s=context.timeout_s / 2))

@@ -17,11 +17,13 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context
+from kvstore.api import ApiError, Context, Policy
+from kvstore.api.errors import NoLeader
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state.resumable import finish
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header, members
 from tests.api.helpers import api_error, stream_of
+from tests.state.accounts import enable_auth
 from tests.state.helpers import batch, compact, entry, put
 
 
@@ -164,3 +166,13 @@ async def test_hash_waits_for_the_end_of_a_slot(replica):
     await asyncio.sleep(0)
     finish(work)  # runs the remaining steps
     assert (await task).header.revision == 3
+
+
+async def test_status_that_cannot_confirm_a_denial_reports_the_missing_leader(replica):
+    replica.apply_all(enable_auth())
+    replica.lose_quorum()
+    replica.has_leader = False
+    anonymous = Context(policy=Policy.USER, timeout_s=0.01)
+
+    with pytest.raises(NoLeader):
+        await MaintenanceService(replica).status(StatusRequest(with_caller=True), anonymous)

@@ -3,7 +3,7 @@
     kv-cluster up
     python examples/service.py a 10.0.0.1:8080 &
     python examples/service.py b 10.0.0.2:8080 &
-    kv-client put shop/config/limit 10
+    echo '{greeting: Hej, limit: 10}' | kv-client import --format yaml --prefix shop/config/
     kv-client put shop/config/limit 1O    # a typo: the limit stays 10
     kill %1                               # b takes over
 
@@ -19,6 +19,7 @@ from typing import Any
 
 from kvclient import AsyncClient, ClientClosed, KvError, UndecodableValue
 
+DEFAULT_GREETING = "Hello"
 DEFAULT_LIMIT = 7
 TTL_S = 5
 
@@ -32,17 +33,25 @@ class Service:
         self.peers: dict[str, str] = {}
         self.leader: str | None = None
         self.is_leading = False
-        shop = client.namespace("shop/", values="json")
-        self._config = shop.mirror("config/")
+        shop = client.namespace("shop/", values="text")
+        self._config = shop.mirror("config/")  # text, as `kv-client import` and `put` write it
+        self._limit = DEFAULT_LIMIT
         self._group = shop.group("copies", TTL_S)
         self._election = shop.election("leader", TTL_S)
 
     @property
-    def limit(self) -> Any:
+    def limit(self) -> int:
+        """The last valid limit that this copy has read."""
+        with suppress(ValueError, UndecodableValue):
+            self._limit = int(self._config.get("limit", DEFAULT_LIMIT))
+        return self._limit
+
+    @property
+    def greeting(self) -> str:
         try:
-            return self._config.get("limit", DEFAULT_LIMIT)
-        except UndecodableValue:  # this copy started after a typo, and has seen no good value
-            return DEFAULT_LIMIT
+            return self._config.get("greeting", DEFAULT_GREETING)
+        except UndecodableValue:  # it is not UTF-8, and this copy has seen no earlier value
+            return DEFAULT_GREETING
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -80,7 +89,7 @@ class Service:
     async def _report(self) -> None:
         previous = ""
         while True:
-            state = f"{self.name}: limit {self.limit}, leader {self.leader}, copies {self.peers}"
+            state = f"{self.name}: {self.greeting}, limit {self.limit}, leader {self.leader}, copies {self.peers}"
             if state != previous:
                 print(state, flush=True)
             previous = state

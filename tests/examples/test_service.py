@@ -12,6 +12,7 @@ from itertools import count
 
 import pytest
 from kvclient import AsyncClient
+from kvclient.cli.formats import read_layer
 
 from examples.service import DEFAULT_LIMIT, TTL_S, Service
 from kvstore.admin.restore import restore
@@ -77,7 +78,7 @@ class Week:
         return await self.assert_settled()
 
     async def assert_settled(self) -> None:
-        shop = self.operator.namespace("shop/", values="json")
+        shop = self.operator.namespace("shop/", values="text")
         addresses = {name: copy.service.address for name, copy in self.copies.items()}
         assert await shop.group("copies").members() == addresses
         assert sum(bool(kv.lease) for kv in await self.operator.get("shop/leader/", prefix=True)) == len(NAMES)
@@ -86,6 +87,7 @@ class Week:
         for name, copy in self.copies.items():
             service = copy.service
             assert (service.peers, service.limit) == (addresses, copy.expected_limit)
+            assert service.greeting == "Hej"
             assert (service.leader, service.is_leading) == (leader, name == leader)
 
     # Events
@@ -99,20 +101,21 @@ class Week:
             await old.stop()
 
     async def configure(self) -> None:
-        await self.operator.put(LIMIT, str(next(self.numbers)))
+        file = b"{greeting: Hej, limit: %d}" % next(self.numbers)
+        await self.operator.put_many(read_layer(file, "yaml", b"shop/config/").values)
 
     async def mistype(self) -> None:
         await self.operator.put(LIMIT, self.rng.choice([b"1O", b"", b"\xff"]))
 
     async def edit_member(self) -> None:
-        await self.operator.put(f"shop/copies/{self.rng.choice(NAMES)}", self.rng.choice(['"host:1"', "host:1"]))
+        await self.operator.put(f"shop/copies/{self.rng.choice(NAMES)}", self.rng.choice(["host:1", b"\xff"]))
 
     async def edit_leader(self) -> None:
         await self.operator.put((await self.operator.election("shop/leader").leader()).key, "nobody")
 
     async def add_stray_keys(self) -> None:
-        await self.operator.put("shop/copies/note", "not JSON", ttl=self.rng.choice([None, 3600]))
-        await self.operator.put("shop/leader/note", "not JSON")
+        await self.operator.put("shop/copies/note", b"not UTF-8: \xff", ttl=self.rng.choice([None, 3600]))
+        await self.operator.put("shop/leader/note", b"not UTF-8: \xff")
 
     async def delete_keys(self) -> None:
         await self.operator.delete(self.rng.choice(["shop/copies/", "shop/leader/"]), prefix=True)

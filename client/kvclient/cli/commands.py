@@ -337,7 +337,7 @@ def watch(
     object per line.
 
     If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
-    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, kv-client exits with its exit code.
+    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, that is reported and the watch goes on.
     SIGTERM or SIGHUP stops COMMAND too.
 
     With --per-revision, COMMAND runs once for a whole transaction, import or rollback. It gets KV_EVENT_REVISION, and
@@ -365,8 +365,10 @@ def watch(
                 render.print_event(event, settings.output, prev_kv=prev_kv)
             return
         for environment, stdin in _command_inputs(events, per_revision=per_revision):
-            if code := run_command(command, environment, stdin=stdin):
-                sys.exit(code)
+            code = run_command(command, environment, stdin=stdin)
+            if code:  # the next change may well be the repair
+                revision = environment["KV_EVENT_REVISION"].decode()
+                print_error(f"{preview(command[0])} exited with {code} for revision {revision}; still watching")
 
 
 def _command_inputs(events: Watch, *, per_revision: bool) -> Iterator[tuple[dict[str, bytes], bytes]]:

@@ -2,7 +2,8 @@
 
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 import click
@@ -12,14 +13,8 @@ from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, 
 from kvclient.cli.processes import replace_process
 from kvclient.model.results import KeyValue
 
-# These choose the code that a program loads. Permission to write its settings should not include that.
-_PROTECTED: Final = re.compile(
-    r"PATH|PATHEXT|COMSPEC"
-    r"|LD_\w*|DYLD_\w*|LIBPATH|GCONV_PATH|GLIBC_TUNABLES|LOCPATH|NLSPATH"  # the dynamic loader and the C library
-    r"|BASH_ENV|BASHOPTS|SHELLOPTS|IFS|PS4|ZDOTDIR"  # shells
-    r"|PYTHON(PATH|HOME|STARTUP|USERBASE|WARNINGS)|NODE_(OPTIONS|PATH)|(PERL5?|RUBY)(LIB|OPT)"
-    r"|CLASSPATH|(JAVA_TOOL|JDK_JAVA|_JAVA)_OPTIONS"
-)
+# Keeps a setting such as `path` from breaking the command by accident. No list could stop a hostile writer.
+_PROTECTED: Final = ("PATH", "LD_PRELOAD", "LD_LIBRARY_PATH", "DYLD_INSERT_LIBRARIES", "DYLD_LIBRARY_PATH")
 _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's MAX_ARG_STRLEN, less "=" and NUL
 
 
@@ -27,9 +22,13 @@ _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's 
 @click.option(
     "--prefix", type=BYTES, multiple=True, required=True, metavar="FOLDER", help="The keys to pass. May be repeated."
 )
+@click.option("--separator", default="_", show_default=True, help='What replaces "/" in a name.')
+@click.option("--keep-names", is_flag=True, help="Keep the case and punctuation of names, as for a .env file.")
 @click.argument("command", type=BYTES, nargs=-1, required=True, metavar="-- COMMAND...")
 @click.pass_obj
-def exec_(settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes, ...]) -> None:
+def exec_(
+    settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes, ...], separator: str, keep_names: bool
+) -> None:
     """Run COMMAND with keys as environment variables.
 
     Reads the keys at a single revision, then replaces itself with COMMAND, which therefore has the same process id and
@@ -37,22 +36,27 @@ def exec_(settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes
     and digits: under app/, the key app/db/host is DB_HOST. It overrides an inherited variable. A FOLDER that ends with
     a letter or digit is completed with "/".
 
-    Exits with 1 if a FOLDER has no usable key, and with 3 if two keys would have the same name.
+    If several folders set a variable, the last one wins. Exits with 1 if a FOLDER has no usable key, and with 3 if two
+    keys of one FOLDER would have the same name.
 
-    A key is left out, with a warning, if its value has a zero byte or takes 128 KiB, or if it would set a variable that
-    selects code to load, such as PATH, LD_*, DYLD_*, BASH_ENV, PYTHONPATH or NODE_OPTIONS.
+    Variables can make most programs run other code, so trust whoever can write to FOLDER as you trust COMMAND. A key is
+    left out, with a warning, if its value has a zero byte or takes 128 KiB, or if it would set PATH, LD_PRELOAD,
+    LD_LIBRARY_PATH or their counterparts on macOS.
 
     \b
     Examples:
       kv-client exec --prefix app/ -- ./server --port 8080
       kv-client exec --prefix app/ --prefix secrets/app/ -- printenv DB_HOST
+      kv-client exec --prefix app/ --separator __ -- printenv DB__HOST
+      kv-client exec --prefix infra/ --keep-names -- printenv TF_VAR_region
     """
     if not all(prefix):
         raise click.UsageError("--prefix is empty, which would pass every key; name a folder such as app/")
     check_command(command)
     folders = [to_folder(each) for each in prefix]
+    to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
     with settings.connect() as client:
-        variables = _read_variables(client, folders)
+        variables = _read_variables(client, folders, to_name)
     try:
         replace_process(command, variables)
     except OSError as error:
@@ -63,30 +67,44 @@ def exec_(settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes
         )
 
 
-def _read_variables(client: Client, folders: Sequence[bytes]) -> dict[str, str]:
+def _variable_name(path: str, *, separator: str, keep_names: bool) -> str:
+    if not keep_names:
+        path = re.sub(r"[^\w/]", "_", path).upper()
+    name = path.replace("/", separator)
+    return name.upper() if sys.platform == "win32" else name  # Windows ignores the case of variables
+
+
+def _read_variables(client: Client, folders: Sequence[bytes], to_name: Callable[[str], str]) -> dict[str, str]:
     revision = client.get(folders[0], prefix=True, count_only=True).revision
     sources: dict[str, KeyValue] = {}
     for folder in folders:
-        usable = list(_name_usable_keys(client.scan(folder, revision=revision), folder))
-        if not usable:
+        layer: dict[str, KeyValue] = {}
+        for name, kv in _name_usable_keys(client.scan(folder, revision=revision), folder, to_name):
+            if name in layer:
+                keys = f"{preview(layer[name].key)} and {preview(kv.key)}"
+                fail(ExitCode.FAILED, f"{keys} would both be {name}; rename one")
+            layer[name] = kv
+        if not layer:
             fail(ExitCode.NEGATIVE_RESULT, f"no usable key begins with {preview(folder)}, so the command was not run")
-        for name, kv in usable:
-            if (other := sources.setdefault(name, kv)).key != kv.key:
-                fail(ExitCode.FAILED, f"{preview(other.key)} and {preview(kv.key)} would both be {name}; rename one")
+        sources |= layer
     return {name: _decode(kv.value) for name, kv in sources.items()}
 
 
-def _name_usable_keys(kvs: Iterable[KeyValue], folder: bytes) -> Iterator[tuple[str, KeyValue]]:
+def _name_usable_keys(
+    kvs: Iterable[KeyValue], folder: bytes, to_name: Callable[[str], str]
+) -> Iterator[tuple[str, KeyValue]]:
     """Yield each key that can be a variable, with that variable's name, and warn of the others."""
     for kv in kvs:
-        name = re.sub(r"\W", "_", _decode(kv.key.removeprefix(folder))).upper()
+        name = to_name(_decode(kv.key.removeprefix(folder)))
         if not name:
             reason = "its name ends with the prefix"
-        elif _PROTECTED.fullmatch(name):
+        elif name in _PROTECTED:
             reason = f"{name} selects the code that programs load"
+        elif "=" in name or "\0" in name:
+            reason = "the name of a variable cannot hold = or a zero byte"
         elif b"\0" in kv.value:
             reason = "a variable cannot hold a zero byte"
-        elif len(name.encode()) + len(kv.value) > _VARIABLE_BYTES_MAX:
+        elif len(name.encode(errors="surrogateescape")) + len(kv.value) > _VARIABLE_BYTES_MAX:
             reason = f"a variable cannot hold {len(kv.value)} bytes"
         else:
             yield name, kv

@@ -1,23 +1,19 @@
 """`kv-client export` and `kv-client import`: copy keys to and from files."""
 
-import os
-import shutil
-import sys
-import tempfile
 import threading
 from collections.abc import Generator, Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 import click
 
 from kvclient.api.history import Moment
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
-from kvclient.cli import denials, formats, plans, render, undo
+from kvclient.cli import denials, files, formats, plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -32,8 +28,11 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.processes import interrupt_on_termination
 from kvclient.errors import KvError, PartlyApplied
+from kvclient.model.results import KeyValue
 
-_SPOOL_MEMORY_BYTES: Final = 16 << 20
+_DOCUMENT_OPTION: Final = click.option(
+    "--document", type=click.IntRange(1), metavar="N", help="Which of several YAML documents to use."
+)
 
 
 @click.command()
@@ -42,13 +41,19 @@ _SPOOL_MEMORY_BYTES: Final = 16 << 20
 @click.option(
     "--format", "file_format", type=click.Choice(formats.WRITABLE), help="[default: by FILE's name, or jsonl]"
 )
+@_DOCUMENT_OPTION
 @revision_option("Revision to export; 0 for the latest.")
 @click.pass_obj
-def export(settings: Settings, prefix: bytes, file: str, *, file_format: str | None, rev: Moment) -> None:
+def export(
+    settings: Settings, prefix: bytes, file: str, *, file_format: str | None, document: int | None, rev: Moment
+) -> None:
     """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
-    Reads at a single revision and writes to FILE or standard output. FILE is replaced only by a complete export, and
-    only its owner can read it. If there are no keys, an existing FILE stays, and the exit code is 1.
+    Reads at a single revision and writes to FILE or standard output. FILE is replaced only by a complete export. Only
+    its owner can read a new one. If there are no keys, an existing FILE stays, and the exit code is 1.
+
+    In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
+    is impossible, or FILE is malformed, it is left as it is and the exit code is 3.
 
     YAML and JSON hold text, nested at each "/" and without PREFIX, which is a folder: app means app/. JSON Lines holds
     any amount of any data, with one whole key per line, such as {"key": "user/1", "value": "Ada"}. What is not valid
@@ -69,29 +74,25 @@ def export(settings: Settings, prefix: bytes, file: str, *, file_format: str | N
     if file_format not in formats.WRITABLE:
         raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
     prefix = to_folder(prefix)
+    _check_document(document, file, file_format)
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
         interrupt_on_termination() if can_handle_signals else nullcontext(),  # to remove an unfinished file
-        _open_output(file) as output,
-        closing(_read_permanent_keys(settings.connect(), prefix, rev)) as pairs,
+        closing(_scan(settings.connect(), prefix, rev)) as kvs,
     ):
         if file_format == "jsonl":
-            count = _write_lines(pairs, output)
+            _export_lines(kvs, prefix, file)
         else:
-            values = dict(pairs)
-            count = len(values)
-            try:
-                output.write(formats.write_tree(values, file_format, prefix))
-            except formats.FormatError as error:
-                fail(ExitCode.FAILED, str(error))
-        output.flush()
-        if not count and file != "-" and os.path.isfile(file) and os.path.getsize(file) > output.tell():
-            fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
-    if prefix and not count:  # the user may have passed a file name as PREFIX
-        print_error(f"no key to export begins with {preview(prefix)}")
+            _export_tree(list(kvs), prefix, file, file_format, document)
 
 
-def _read_permanent_keys(client: Client, prefix: bytes, moment: Moment) -> Generator[tuple[bytes, bytes], None, None]:
+def _check_document(document: int | None, name: str, file_format: str) -> None:
+    if document and file_format != "yaml":
+        raise click.UsageError(f"--document is for YAML, but the format of {name} is {file_format}")
+
+
+def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, None, None]:
+    """Yield all keys, with a progress bar. Then name the temporary ones, which the caller must leave out."""
     revision = moment if isinstance(moment, int) else client.revision_at(moment)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
     with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
@@ -99,33 +100,65 @@ def _read_permanent_keys(client: Client, prefix: bytes, moment: Moment) -> Gener
         for kv in client.scan(prefix, revision=revision or summary.revision):
             if kv.lease:
                 left_out.add(kv.key)
-            else:
-                yield kv.key, kv.value
+            yield kv
             progress.advance(task)
 
 
-def _write_lines(pairs: Iterator[tuple[bytes, bytes]], output: IO[bytes]) -> int:
-    """Write JSON Lines and return their number."""
-    count = 0
-    try:
-        for key, value in pairs:
-            output.write(formats.encode_line(key, value))
-            count += 1
-    except (KvError, KeyboardInterrupt):
-        if count:  # what went into a pipe cannot be taken back, so make it unfit for `import`
-            output.write(formats.INCOMPLETE_LINE)
+def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
+    is_empty = True
+    with files.open_output(file) as output:
+        try:
+            for kv in kvs:
+                if not kv.lease:
+                    output.write(formats.encode_line(kv.key, kv.value))
+                    is_empty = False
+        except (KvError, KeyboardInterrupt):
+            if not is_empty:  # what went into a pipe cannot be taken back, so make it unfit for `import`
+                output.write(formats.INCOMPLETE_LINE)
+            raise
+        finally:
             output.flush()
-        raise
-    return count
+        if is_empty:
+            _report_no_keys(prefix, file)
+
+
+def _export_tree(kvs: list[KeyValue], prefix: bytes, file: str, file_format: str, document: int | None) -> None:
+    values = {kv.key: kv.value for kv in kvs if not kv.lease}
+    temporary_keys = {kv.key for kv in kvs if kv.lease}
+    try:
+        existing = Path(file).read_bytes() if files.has_contents(file) else b""
+    except OSError as error:
+        fail(ExitCode.FAILED, f"cannot read {file}: {error.strerror}")
+    if not values:
+        _report_no_keys(prefix, file)
+    try:
+        result = formats.write_tree(
+            values, file_format, prefix, existing=existing, document=document, ignored_keys=temporary_keys
+        )
+    except formats.FormatError as error:
+        fail(ExitCode.FAILED, f"{file} was left as it is: {error}" if existing else str(error))
+    if result.data != existing:
+        with files.open_output(file, keep_mode=bool(existing)) as output:
+            output.write(result.data)
+            output.flush()
+    for key in result.respelled_keys:
+        print_error(f"warning: {file} spells {preview(key)} differently, so importing it will show a change")
+
+
+def _report_no_keys(prefix: bytes, file: str) -> None:
+    if files.has_contents(file):
+        fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
+    if prefix:  # the user may have passed a file name as PREFIX
+        print_error(f"no key to export begins with {preview(prefix)}")
 
 
 @click.command(name="import")
-@click.argument("file", type=click.Path(), default="-")
+@click.argument("paths", type=click.Path(), nargs=-1, metavar="[FILE]...")
 @click.option("--prefix", type=BYTES, metavar="FOLDER", help="The folder of the keys; app means app/.")
 @click.option(
     "--format", "file_format", type=click.Choice(formats.READABLE), help="[default: by FILE's name, or jsonl]"
 )
-@click.option("--document", type=click.IntRange(1), metavar="N", help="Which of several YAML documents to read.")
+@_DOCUMENT_OPTION
 @click.option("--prune", is_flag=True, help="Delete the keys under FOLDER that FILE lacks. Asks first.")
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
@@ -134,7 +167,7 @@ def _write_lines(pairs: Iterator[tuple[bytes, bytes]], output: IO[bytes]) -> int
 @click.pass_obj
 def import_(
     settings: Settings,
-    file: str,
+    paths: tuple[str, ...],
     *,
     prefix: bytes | None,
     file_format: str | None,
@@ -148,55 +181,86 @@ def import_(
     """Import keys from YAML, JSON, TOML, .env or JSON Lines.
 
     Reads FILE or standard input, shows the changes, and writes them in one transaction. Keys that have the right value,
-    a TTL or a lease are left alone. Nested names are joined by "/"; a scalar is stored as it is written, and a list as
-    JSON. Exits with 1 if you decline, with 2 if FILE is malformed, with 3 if the keys changed meanwhile or the
-    transaction would be too large, and with 4 if only some steps were written.
+    a TTL or a lease are left alone. Nested names are joined by "/". A scalar is stored as text, a list as JSON, and
+    null not at all. Of several files, the later wins: mappings are merged, and null removes a setting.
 
-    JSON Lines has whole keys, which must be under FOLDER, and a key's last line counts. Without --prune it may have any
-    size: it is written in steps of a few thousand keys, and shown only with --dry-run.
+    Exits with 1 if you decline, with 2 if FILE is malformed, with 3 if the keys changed meanwhile or the transaction
+    would be too large, and with 4 if only some steps were written.
+
+    JSON Lines has whole keys, which must be under FOLDER, and a key's last line counts. One such file without --prune
+    may have any size: it is written in steps of a few thousand keys, and shown only with --dry-run.
 
     \b
     Examples:
       kv-client import app.yaml --prefix app/ --prune --dry-run
-      kv-client import app.yaml --prefix app/ --prune --yes
+      kv-client import base.yaml prod.yaml --prefix app/ --prune --yes
       kv-client import .env --prefix app/
       kv-client --endpoints old:2379 export user/ |
         kv-client --endpoints new:2379 import
     """
-    if not file:
+    if not all(paths):
         raise click.UsageError("FILE is empty; for standard input, leave it out")
     if prune and prefix is None:
         raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
     if prefix is not None:
         check_prefix(to_folder(prefix), allows_all=allows_all)
     folder = to_folder(prefix or b"")
-    name = "standard input" if file == "-" else file
+    sources = [_open_source(path, file_format) for path in paths or ["-"]]
+    for source in sources:
+        _check_document(document, source.name, source.file_format)
+    name = " with ".join(source.name for source in sources)
     values: dict[bytes, bytes] = {}
     streamed_lines = 0
-    try:
-        source = click.get_current_context().with_resource(_open_input(file))
-        file_format = file_format or formats.format_of(file, first_line=source.readline())
-        source.seek(0)
-        if document and file_format != "yaml":
-            raise click.UsageError(f"--document is for YAML, but {name} is read as {file_format}")
-        if file_format != "jsonl":
-            values = formats.read_tree(source.read(), file_format, folder, document=document)
-        elif prune:
-            values = dict(formats.parse_lines(source, folder))
-        else:
-            streamed_lines = sum(1 for _ in formats.parse_lines(source, folder))  # finds any error before a write
-    except OSError as error:
-        raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
-    except formats.FormatError as error:
-        fail(ExitCode.USAGE, f"{name}: {error}")
+    can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
+    if can_stream:
+        with _reading(name):  # finds any error before a write
+            streamed_lines = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
+    else:
+        values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
     if streamed_lines:
-        _import_stream(settings, source, streamed_lines, dry_run=dry_run)
+        _import_stream(settings, sources[0].file, streamed_lines, dry_run=dry_run)
     elif values:
         _import_at_once(settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, in_steps=in_steps)
     elif prune:
         fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
     else:
         print_error(f"{name} has no keys, so nothing was written")
+
+
+class _Source(NamedTuple):
+    name: str  # for messages
+    file: IO[bytes]
+    file_format: str
+
+
+def _open_source(path: str, file_format: str | None) -> _Source:
+    name = "standard input" if path == "-" else path
+    with _reading(name):
+        file = click.get_current_context().with_resource(files.open_input(path))
+        file_format = file_format or formats.format_of(path, first_line=file.readline())
+        file.seek(0)
+    return _Source(name, file, file_format)
+
+
+def _read_layer(source: _Source, folder: bytes, document: int | None) -> formats.Layer:
+    with _reading(source.name):
+        if source.file_format == "jsonl":
+            return formats.Layer(dict(formats.parse_lines(source.file, folder)))
+        layer = formats.read_layer(source.file.read(), source.file_format, folder, document=document)
+    for warning in layer.warnings:
+        print_error(f"warning: {source.name}: {warning}")
+    return layer
+
+
+@contextmanager
+def _reading(name: str) -> Iterator[None]:
+    """Report an unreadable or malformed file as a usage error."""
+    try:
+        yield
+    except OSError as error:
+        raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
+    except formats.FormatError as error:
+        fail(ExitCode.USAGE, f"{name}: {error}")
 
 
 def _import_at_once(
@@ -281,49 +345,3 @@ class _Tally:
             click.echo(f"changed {plans.count_keys(self.count)} {when}; to undo: {self.undo_command(settings)}")
         elif not self.count:
             click.echo("nothing to change")
-
-
-@contextmanager
-def _open_input(path: str) -> Iterator[IO[bytes]]:
-    """Open a file so that it can be read twice. A pipe is copied, if need be to a temporary file."""
-    if path == "-" and sys.stdin is None:
-        raise click.UsageError("standard input is closed")
-    with click.open_file(path, "rb") as source:
-        if source.seekable() and source.tell() == 0:
-            yield source
-            return
-        with tempfile.SpooledTemporaryFile(_SPOOL_MEMORY_BYTES) as copy:
-            shutil.copyfileobj(source, copy)
-            copy.seek(0)
-            yield copy
-
-
-@contextmanager
-def _open_output(path: str) -> Iterator[IO[bytes]]:
-    """Open standard output, a device or a pipe, or else a file that takes the place of `path` if the block succeeds."""
-    if path in ("-", "/dev/stdout"):
-        yield click.open_file("-", "wb")
-        return
-    is_stream = path.startswith("/dev/fd/") or (os.path.exists(path) and not os.path.isfile(path))
-    try:
-        with open(path, "wb") if is_stream else _replacing(Path(os.path.realpath(path))) as output:
-            yield output
-    except OSError as error:
-        fail(ExitCode.FAILED, f"cannot write {path}: {error.strerror}")
-
-
-@contextmanager
-def _replacing(path: Path) -> Iterator[IO[bytes]]:
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".kv-export-")  # only its owner can read it
-    try:
-        with open(descriptor, "wb") as output:
-            if sys.platform != "win32":
-                with suppress(OSError):  # root may be replacing the file of a service
-                    earlier = path.stat()
-                    os.fchown(descriptor, earlier.st_uid, earlier.st_gid)
-            yield output
-            output.flush()
-            os.fsync(descriptor)
-        os.replace(temporary, path)
-    finally:
-        Path(temporary).unlink(missing_ok=True)

@@ -375,7 +375,7 @@ def test_command_line_takes_moments(address, monkeypatch):
     assert cli.ok("get", "k", "--rev", time) == b"good\n"
     assert json.loads(cli.ok("export", "--rev", time))["value"] == "good"
     assert cli.ok("hashkv", "--rev", time) == cli.ok("hashkv", "--rev", "2") != cli.ok("hashkv", "--rev", "0")
-    assert cli("watch", "k", "--rev", time, "--", "sh", "-c", "grep -q bad && exit 7").code == 7
+    assert cli.run_process("watch", "k", "--rev", time, "--", "sh", "-c", "cat; kill $PPID").out == b"bad"
     assert "revisions 1 to 3 are available" in cli("get", "k", "--rev", "2999-01-01").err
     assert cli.ok("diff", "k", "--since", "1d").endswith(b"+bad\n")
     assert "to revision 2?" in cli("rollback", "k", "--to", time, stdin=b"y\n").err

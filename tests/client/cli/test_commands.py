@@ -350,6 +350,6 @@ def test_watch_runs_its_command_once_per_revision(cli, endpoint):
     settings = json.dumps(dict.fromkeys(range(200), "v")).encode()
     cli.ok("import", "--format", "json", "--prefix", "app/", stdin=settings)
     cli.ok("del", "app/7")
-    script = 'echo $KV_EVENT_REVISION $(wc -l); [ "$KV_EVENT_REVISION" = 2 ] || exit 9'
+    script = 'echo $KV_EVENT_REVISION $(wc -l); [ "$KV_EVENT_REVISION" = 2 ] || kill $PPID'
     result = cli.run_process("watch", "--prefix", "app/", "--rev", "2", "--per-revision", "--", "sh", "-c", script)
-    assert (result.code, result.out) == (9, b"2 200\n3 1\n")
+    assert result.out == b"2 200\n3 1\n"

@@ -9,7 +9,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 from kvclient.cli import formats
-from kvclient.cli.formats import FormatError, read_tree, write_tree
+from kvclient.cli.formats import FormatError, merge_layers, read_layer
 
 AWKWARD = [
     *("", " ", "no", "y", "010", "08", "1.10", "1.5", "-0", "-0.0", "1e3", "1e+16", "12", "1:30", "~", "null", "true"),
@@ -31,6 +31,14 @@ trees = st.recursive(
 )
 
 
+def read_tree(data: bytes, file_format: str, prefix: bytes) -> dict[bytes, bytes]:
+    return merge_layers([read_layer(data, file_format, prefix)])
+
+
+def write_tree(values, file_format: str, prefix: bytes, existing: bytes = b"") -> bytes:
+    return formats.write_tree(values, file_format, prefix, existing=existing).data
+
+
 def read(text: str, file_format: str) -> dict[str, str]:
     values = read_tree(text.encode(errors="surrogateescape"), file_format, b"app/")
     return {key.decode().removeprefix("app/"): value.decode() for key, value in values.items()}
@@ -40,8 +48,16 @@ def flatten(tree, folder=""):
     for name, value in tree.items():
         if isinstance(value, dict) and value:
             yield from flatten(value, f"{folder}{name}/")
-        else:
+        elif value is not None:
             yield folder + name, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def assert_agrees(keys: dict[str, str], tree) -> None:
+    """Assert that the keys say what another parser has read. Only a number may be spelled differently."""
+    expected = dict(flatten(tree))
+    assert keys.keys() == expected.keys()
+    for name, text in keys.items():
+        assert text == expected[name] or json.dumps(json.loads(text), ensure_ascii=False) == expected[name]
 
 
 def to_toml(value) -> str:
@@ -56,7 +72,8 @@ def test_any_text_keys_survive_an_export(keys):
     values = {f"app/{key}".encode(): value.encode() for key, value in keys.items()}
     as_yaml, as_json = write_tree(values, "yaml", b"app/"), write_tree(values, "json", b"app/")
     assert read_tree(as_yaml, "yaml", b"app/") == read_tree(as_json, "json", b"app/") == values
-    assert dict(flatten(yaml.safe_load(as_yaml))) == dict(flatten(json.loads(as_json))) == keys, "others read the same"
+    assert_agrees(keys, yaml.safe_load(as_yaml))
+    assert_agrees(keys, json.loads(as_json))
 
 
 @given(st.dictionaries(st.binary(min_size=1), st.binary(), max_size=3))
@@ -74,7 +91,7 @@ def test_a_tree_gives_the_same_keys_in_every_format(value):
 
 
 @pytest.mark.slow
-@given(st.dictionaries(st.text("AZaz_.", min_size=1), texts, max_size=4))
+@given(st.dictionaries(st.text("AZaz_.", min_size=1), texts.filter(lambda text: "${" not in text), max_size=4))
 def test_any_text_survives_an_env_file(variables):
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "\r": "\\r"})
     assert (
@@ -91,17 +108,17 @@ def test_deep_keys_survive_an_export(file_format):
 @pytest.mark.parametrize(
     ("file_format", "text", "expected"),
     [
-        ("yaml", "no: no\n010: 010\nv: 1.10\nt: ~\ne:", {"no": "no", "010": "010", "v": "1.10", "t": "~", "e": ""}),
+        ("yaml", "no: no\n010: 010\nv: 1.10\nt: ~\ne:", {"no": "no", "010": "010", "v": "1.10"}),
         (
             "yaml",
             "a: [no, 010, 1.10, 80, '80', !!str 8, true, ~]",
-            {"a": '["no", "010", "1.10", 80, "80", "8", true, null]'},
+            {"a": '["no", "010", 1.10, 80, "80", "8", true, null]'},
         ),
         ("yaml", "a: &a {x: 1}\nb: {y: 2, <<: [*a, {x: 3, y: 3}]}", {"a/x": "1", "b/x": "1", "b/y": "2"}),
         ("yaml", "\ufeff---\r\na: |\r\n  b\r\n---\r\n", {"a": "b\n"}),
-        ("json", '{"a": 1.10, "b": [1.10, 1e400], "c": null}', {"a": "1.10", "b": "[1.10, 1e400]", "c": "null"}),
+        ("json", '{"a": 1.10, "b": [1.10, 1e400], "c": null}', {"a": "1.10", "b": "[1.10, 1e400]"}),
         ("toml", "a = 1.10\nd = 2026-01-01\n[[t]]\nx = inf", {"a": "1.10", "d": "2026-01-01", "t": '[{"x": "inf"}]'}),
-        ("env", "# note\r\nexport A=${HOME} # note\r\n\r\nB= # note\nC='a\nb'", {"A": "${HOME}", "B": "", "C": "a\nb"}),
+        ("env", "# note\r\nexport A=$HOME # note\r\n\r\nB= # note\nC='a\nb'", {"A": "$HOME", "B": "", "C": "a\nb"}),
     ],
 )
 def test_values_stay_as_written(file_format, text, expected):
@@ -142,6 +159,9 @@ def bomb(template: str) -> str:
         ("env", "A=1\n\n\nA=2", "line 4: 'A'"),
         ("env", "A=1\nB='open", "line 2"),
         ("env", "A=1\nB", "line 2"),
+        ("env", "A=1\nB=${PATH}", "line 2: 'B' uses the variable 'PATH'"),
+        ("env", "A=${B}\nB=1", "line 1"),
+        ("env", "A0=x\n" + "".join(f"A{n + 1}=${{A{n}}}${{A{n}}}\n" for n in range(60)), "MiB"),
     ],
     ids=lambda value: ascii(value[:24]),
 )

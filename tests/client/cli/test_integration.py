@@ -69,16 +69,16 @@ def test_watch_json(start_cli, client):
     assert deleted["prev_kv"] == put["kv"]
 
 
-def test_watch_runs_command_per_event_until_it_fails(cli, client, tmp_path):
+@pytest.mark.slow
+def test_watch_runs_command_per_event_and_reports_its_failure(cli, client):
     client.put("a", "one\0")
-    client.put("a", "two")
     client.delete("a")
-    client.put("a", "never seen")
-    log = tmp_path / "log"
-    script = f'echo "$KV_EVENT $KV_EVENT_KEY $KV_EVENT_REVISION" >> {log}; cat >> {log}; [ $KV_EVENT = PUT ] || exit 7'
-    result = cli("watch", "a", "--rev", "1", "--", "sh", "-c", script)
-    assert (result.code, result.err) == (7, "")
-    assert log.read_bytes() == b"PUT a 2\none\0PUT a 3\ntwoDELETE a 4\n"
+    client.put("a", "two")
+    script = """echo $KV_EVENT $KV_EVENT_KEY $KV_EVENT_REVISION; cat
+        case $KV_EVENT_REVISION in 3) exit 7;; 4) kill $PPID;; esac"""
+    result = cli.run_process("watch", "a", "--rev", "1", "--", "sh", "-c", script)
+    assert result.out == b"PUT a 2\none\0DELETE a 3\nPUT a 4\ntwo"
+    assert "7 for revision 3" in error_line(result.err)
 
 
 def test_missing_executable_is_a_usage_error(cli, client):

@@ -1,0 +1,119 @@
+"""Opens the files of `kv-client import` and `export`, so that a failure leaves no half of one behind."""
+
+import errno
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final
+
+import click
+
+from kvclient.cli.common import ExitCode, fail
+
+_SPOOL_MEMORY_BYTES: Final = 16 << 20
+_STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
+
+
+@contextmanager
+def open_input(path: str) -> Iterator[IO[bytes]]:
+    """Open a file so that it can be read twice. A pipe is copied, if need be to a temporary file."""
+    if path == "-" and sys.stdin is None:
+        raise click.UsageError("standard input is closed")
+    with click.open_file(path, "rb") as source:
+        if source.seekable() and source.tell() == 0:
+            yield source
+            return
+        with tempfile.SpooledTemporaryFile(_SPOOL_MEMORY_BYTES) as copy:
+            shutil.copyfileobj(source, copy)
+            copy.seek(0)
+            yield copy
+
+
+def has_contents(path: str) -> bool:
+    """Return whether writing to `path` would replace a file that is not empty."""
+    return not _is_stream(path) and os.path.exists(path) and os.path.getsize(path) > 0
+
+
+def _is_stream(path: str) -> bool:
+    if path in _STANDARD_OUTPUT or path.startswith("/dev/fd/"):
+        return True
+    return os.path.exists(path) and not os.path.isfile(path)
+
+
+@contextmanager
+def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
+    """Open standard output, a device or a pipe, or else a file that takes the place of `path` if the block succeeds.
+
+    Args:
+        keep_mode: Keep the permissions of the existing file, instead of letting only the owner read it.
+    """
+    if path in _STANDARD_OUTPUT:
+        yield click.open_file("-", "wb")
+        return
+    target = Path(os.path.realpath(path))
+    try:
+        with open(path, "wb") if _is_stream(path) else _replacing(target, keep_mode=keep_mode) as output:
+            yield output
+    except OSError as error:
+        fail(ExitCode.FAILED, f"cannot write {path}: {error.strerror}")
+
+
+@contextmanager
+def _replacing(path: Path, *, keep_mode: bool) -> Iterator[IO[bytes]]:
+    is_beside_path = os.access(path.parent, os.W_OK) or not path.exists()
+    descriptor, name = tempfile.mkstemp(dir=path.parent if is_beside_path else None, prefix=".kv-export-")
+    temporary = Path(name)  # only its owner can read it
+    try:
+        with open(descriptor, "wb") as output:
+            yield output
+            output.flush()
+            if is_beside_path:
+                _copy_permissions(path, descriptor, keep_mode=keep_mode)
+            os.fsync(descriptor)
+        if is_beside_path:
+            _move(temporary, path)
+        else:
+            _overwrite(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _copy_permissions(path: Path, descriptor: int, *, keep_mode: bool) -> None:
+    if sys.platform != "win32" and path.exists():
+        earlier = path.stat()
+        with suppress(OSError):  # root may be replacing the file of a service
+            os.fchown(descriptor, earlier.st_uid, earlier.st_gid)
+        if keep_mode:
+            with suppress(OSError):  # some file systems have no modes
+                os.fchmod(descriptor, earlier.st_mode)
+
+
+def _move(source: Path, path: Path) -> None:
+    try:
+        os.replace(source, path)
+    except OSError as error:
+        if error.errno != errno.EBUSY:
+            raise
+        _overwrite(source, path)  # a mount point cannot be replaced
+
+
+def _overwrite(source: Path, path: Path) -> None:
+    """Copy `source` into the existing file. Grow that first, so that a full disk leaves its old contents."""
+    old_size = path.stat().st_size
+    with source.open("rb") as contents:
+        contents.seek(old_size)
+        try:
+            with path.open("ab") as output:
+                shutil.copyfileobj(contents, output)
+        except BaseException:
+            os.truncate(path, old_size)
+            raise
+        contents.seek(0)
+        with path.open("r+b") as output:
+            shutil.copyfileobj(contents, output)
+            output.truncate()
+            os.fsync(output.fileno())

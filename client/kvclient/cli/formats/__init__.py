@@ -1,0 +1,213 @@
+"""The file formats of `kv-client import` and `export`.
+
+JSON Lines (`lines`) holds any keys. The other formats hold a `tree` of settings: nested names are joined by `/`, a
+scalar is stored as text, a list or an empty mapping as JSON, and null not at all.
+
+An export parses the existing file, works out the tree that it should have (`update`), edits its text (`editor`), and
+parses the result to check it.
+"""
+
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
+
+from kvclient.cli.common import preview
+from kvclient.cli.formats.editor import Editor
+from kvclient.cli.formats.lines import INCOMPLETE_LINE, encode_line, parse_lines
+from kvclient.cli.formats.parsers import parse_env, parse_json, parse_toml
+from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
+from kvclient.cli.formats.update import update_tree
+from kvclient.cli.formats.yaml_syntax import parse_yaml, warn_of_ambiguous_lists
+
+__all__ = [
+    "INCOMPLETE_LINE",
+    "READABLE",
+    "WRITABLE",
+    "Export",
+    "FormatError",
+    "Layer",
+    "encode_line",
+    "format_of",
+    "merge_layers",
+    "parse_lines",
+    "read_layer",
+    "write_tree",
+]
+
+READABLE: Final = ("yaml", "json", "toml", "env", "jsonl")
+WRITABLE: Final = ("yaml", "json", "jsonl")
+
+_BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
+
+
+class Layer(NamedTuple):
+    """The keys of one file. A value is None where the file has null."""
+
+    values: Mapping[bytes, bytes | None]
+    warnings: tuple[str, ...] = ()
+    is_tree: bool = False
+
+
+class Export(NamedTuple):
+    """The contents of an exported file, and the keys whose values it spells differently, as `[1, 2]` for `[1,2]`."""
+
+    data: bytes
+    respelled_keys: list[bytes]
+
+
+def format_of(path: str, *, first_line: bytes = b"") -> str:
+    """Return the format that a file's name implies, by default JSON Lines."""
+    with suppress(FormatError):
+        if first_line.strip() and first_line == encode_line(*next(parse_lines([first_line], b""))):
+            return "jsonl"  # whatever its name, as after `export > keys.json`
+    parts = os.path.basename(path).lower().split(".")
+    for part in reversed(parts[1:]):  # as in .env.local and values.yaml.example
+        if (name := {"yml": "yaml", "ndjson": "jsonl"}.get(part, part)) in READABLE:
+            return name
+    return "jsonl"
+
+
+def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | None = None) -> Layer:
+    """Return the settings of a file as keys under `prefix`. Raise `FormatError` if it is malformed.
+
+    Args:
+        document: Which of several YAML documents to read, from 1. Empty ones do not count.
+    """
+    with _limited_nesting():
+        parsed = _parse(_decode(data), file_format, document)
+        values = flatten(parsed.table, prefix)
+        return Layer(values, (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table)), is_tree=True)
+
+
+def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
+    """Combine files as Helm does: mappings merge, any other value replaces the earlier one, and null removes it."""
+    merged: dict[bytes, bytes] = {}
+    for layer in layers:
+        values = {key: value for key, value in layer.values.items() if value is not None}
+        if merged and layer.is_tree:
+            replaced = {key for key, value in layer.values.items() if value != b"{}"}
+            removed = replaced | _folders_of(layer.values)
+            for key in list(merged):
+                if key in removed or _folders_of([key]) & replaced:
+                    del merged[key]
+            for folder in _folders_of(merged):
+                values.pop(folder, None)  # an empty mapping adds nothing to an earlier one
+        merged |= values
+    return merged
+
+
+def _folders_of(keys: Iterable[bytes]) -> set[bytes]:
+    return {key[: slash.start()] for key in keys for slash in re.finditer(b"/", key)}
+
+
+def write_tree(
+    values: Mapping[bytes, bytes],
+    file_format: str,
+    prefix: bytes,
+    *,
+    existing: bytes = b"",
+    document: int | None = None,
+    ignored_keys: Collection[bytes] = (),
+) -> Export:
+    """Change the settings of a YAML or JSON file to `values`, and keep the rest of its text.
+
+    Args:
+        existing: The file's contents; empty for a new file.
+        ignored_keys: Keys that stay as the file has them.
+
+    Raises:
+        FormatError: If the file is malformed, a value is not UTF-8, or no edit gives exactly these settings.
+    """
+    text = _decode(existing)
+    if not text.strip():
+        text = "{}\n"
+    with _limited_nesting():
+        parsed = _parse(text, file_format, document)
+        current = flatten(parsed.table, prefix)
+        wanted = {key: value for key, value in current.items() if key in ignored_keys and value is not None}
+        wanted.update(values)
+        target = update_tree(parsed.table, _to_settings(wanted, file_format, prefix))
+        text, parsed = _edit(text, parsed, target, file_format, document)
+        imported = flatten(parsed.table, prefix)
+        differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
+        for key in differing_keys:
+            if not _means_the_same(wanted.get(key), imported.get(key)):
+                raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
+    if existing.startswith(_BYTE_ORDER_MARK.encode()):
+        text = _BYTE_ORDER_MARK + text
+    return Export(text.encode(), differing_keys)
+
+
+def _means_the_same(stored: bytes | None, imported: bytes | None) -> bool:
+    if stored is None or imported is None:
+        return stored == b"{}"  # the mapping has entries now
+    if imported in (b"true", b"false"):
+        return stored.lower() == imported
+    return parse_json(stored.decode()).root == parse_json(imported.decode()).root
+
+
+def _to_settings(values: Mapping[bytes, bytes], file_format: str, prefix: bytes) -> dict[str, str]:
+    settings = {}
+    for key, value in values.items():
+        try:
+            settings[key.removeprefix(prefix).decode()] = value.decode()
+        except UnicodeDecodeError:
+            problem = f"{file_format.upper()} cannot hold {preview(key)}, whose name or value is not UTF-8"
+            raise FormatError(f"{problem}; use JSON Lines") from None
+    return settings
+
+
+def _edit(text: str, parsed: Document, target: Table, file_format: str, document: int | None) -> tuple[str, Document]:
+    """Edit `text` so that it parses as `target`, or raise `FormatError`."""
+
+    def edit_once(text: str, parsed: Document, **options: bool) -> tuple[str, Document]:
+        if parsed.table == target:
+            return text, parsed
+        edited = Editor(text=text, is_json=file_format == "json", **options).edit(parsed, target)
+        try:
+            return edited, _parse(edited, file_format, document)
+        except FormatError as error:
+            raise FormatError(f"the changes would break the file ({error}); make them by hand") from None
+
+    with suppress(FormatError):
+        edited, result = edit_once(text, parsed)
+        if result.table == target:
+            return edited, result
+    # Either a string after `|` took in the comment below it, or an alias has the wrong value.
+    # Aliases come last, since the edit of its anchor may be all that one needs.
+    text, parsed = edit_once(text, parsed, quote_lines=True)
+    text, parsed = edit_once(text, parsed, quote_lines=True, overrides_aliases=True)
+    if parsed.table != target:
+        actual = dict(leaves(parsed.table))
+        expected = dict(leaves(target))
+        path = next(path for path in actual | expected if actual.get(path) != expected.get(path))
+        raise FormatError(
+            f"{describe(path)} would differ from the store, as when it is shared through an anchor or <<; "
+            "make that change by hand"
+        )
+    return text, parsed
+
+
+def _decode(data: bytes) -> str:
+    try:
+        return data.decode().removeprefix(_BYTE_ORDER_MARK)
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise FormatError(f"line {line}: the text is not UTF-8") from None
+
+
+def _parse(text: str, file_format: str, document: int | None) -> Document:
+    if file_format == "yaml":
+        return parse_yaml(text, document)
+    parsers = {"json": parse_json, "toml": parse_toml, "env": parse_env}
+    return parsers[file_format](text)
+
+
+@contextmanager
+def _limited_nesting() -> Iterator[None]:
+    try:
+        yield
+    except RecursionError:
+        raise FormatError("the nesting is too deep") from None

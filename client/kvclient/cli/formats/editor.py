@@ -1,0 +1,235 @@
+"""Edits the text of a YAML or JSON file so that it means a given tree, and leaves all other characters as they are.
+
+An edit can have effects elsewhere, as it does under an anchor. The caller must parse the result and compare.
+"""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from kvclient.cli.formats.tree import Array, Document, Entry, Node, Pair, Place, Scalar, Table, align, to_json
+from kvclient.cli.formats.yaml_syntax import to_yaml
+
+_LINE_END: Final = re.compile(r"\r?\n|\Z")
+
+
+class _Edit(NamedTuple):
+    start: int
+    end: int
+    replacement: str
+    closes_up: bool = False  # whether to drop the white space that follows
+
+
+@dataclass(frozen=True, kw_only=True)
+class Editor:
+    """Makes one round of edits to `text`.
+
+    Attributes:
+        overrides_aliases: Whether to write out a value that an alias or `<<` supplies, if it is wrong.
+        quote_lines: Whether to write a string of several lines in quotes, rather than after `|`.
+    """
+
+    text: str
+    is_json: bool
+    overrides_aliases: bool = False
+    quote_lines: bool = False
+
+    def edit(self, document: Document, target: Table) -> str:
+        """Return the text with `document`, which was parsed from it, changed into `target`."""
+        if document.table.written:
+            edits = list(self._edit_collection(document.table, target))
+        else:
+            edits = [self._fill(document, target)]
+        return self._apply(edits)
+
+    def _apply(self, edits: list[_Edit]) -> str:
+        line_break = "\r\n" if "\r\n" in self.text else "\n"
+        sections: list[list[str]] = [[]]  # of the result, divided where an edit closes up
+        position = 0
+        for edit in sorted(edits, key=lambda edit: (edit.start, edit.end)):
+            sections[-1] += [self.text[position : edit.start], edit.replacement.replace("\n", line_break)]
+            position = edit.end
+            if edit.closes_up:
+                sections.append([])
+        sections[-1].append(self.text[position:])
+        first, *others = ("".join(section) for section in sections)
+        return first + "".join(section.lstrip(" \r\n") for section in others)
+
+    def _fill(self, empty: Document, target: Table) -> _Edit:
+        text = to_json(target, "  ") if self.is_json else to_yaml(target, quote_lines=self.quote_lines)
+        if self._line_before(empty.start):
+            text = "\n" + text
+        if empty.end == len(self.text):
+            text += "\n"
+        return _Edit(empty.start, empty.end, text)
+
+    def _edit_collection(self, old: Array | Table, new: Node) -> Iterator[_Edit]:
+        pairs = list(self._pair_entries(old, new))
+        for before, after in pairs:
+            if before and after and before.value != after.value:
+                yield from self._edit_value(old, before, after.value)
+        if old.is_block:
+            yield from self._add_and_remove_lines(old, pairs)
+        else:
+            yield from self._add_and_remove_in_brackets(old, pairs)
+
+    def _pair_entries(self, old: Array | Table, new: Node) -> Iterator[Pair]:
+        if isinstance(old, Array):
+            assert isinstance(new, Array)
+            yield from align(old, new)
+            return
+        assert isinstance(new, Table)
+        if not any(entry.is_merge for entry in old.written):
+            yield from _align_by_name(old, new)
+            return
+        unwritten = dict(new.entries)
+        for entry in old.written:
+            yield entry, entry if entry.is_merge else unwritten.pop(entry.name, None)
+        for name, entry in unwritten.items():
+            inherited = old.entries.get(name)
+            if inherited is None or (self.overrides_aliases and inherited != entry):
+                yield None, entry
+
+    def _edit_value(self, parent: Array | Table, entry: Entry, new: Node) -> Iterator[_Edit]:
+        place = _place(entry)
+        old = entry.value
+        if place.is_alias:
+            if self.overrides_aliases:
+                yield self._replace_value(parent, place, new)
+        elif type(old) is type(new) and _has_entries(old) and _has_entries(new):
+            assert not isinstance(old, Scalar)
+            yield from self._edit_collection(old, new)
+        else:
+            yield self._replace_value(parent, place, new)
+
+    def _replace_value(self, parent: Array | Table, place: Place, new: Node) -> _Edit:
+        source = self.text[place.value_start : place.end]
+        padding = source.removesuffix(source.lstrip(" \t"))
+        if self.is_json:
+            return _Edit(place.value_start, place.end, padding + self._write_json(parent, new))
+        text = self._write_entry(parent, Entry("name", new))
+        if isinstance(parent, Table):
+            text = text.removeprefix("name:")
+            padding = padding or " "
+        elif parent.is_block:
+            text = text.removeprefix("-")
+            padding = " "  # further lines are aligned with the first
+        first_line, line_break, other_lines = text.partition("\n")
+        first_line = first_line.lstrip(" ")
+        if place.anchor:
+            first_line = f"&{place.anchor} {first_line}".rstrip(" ")
+        if first_line:
+            first_line = padding + first_line
+        end = self._line_end(place.end) if parent.is_block else place.end
+        comment = self.text[place.end : end]
+        return _Edit(place.value_start, end, first_line + comment + line_break + other_lines)
+
+    def _add_and_remove_lines(self, parent: Array | Table, pairs: list[Pair]) -> Iterator[_Edit]:
+        first = _place(parent.written[0])
+        new_line = "\n" + self._indentation(parent)
+        previous = None
+        for before, after in pairs:
+            if before:
+                previous = _place(before)
+                if not after:
+                    yield self._remove_lines(previous)
+            elif after and previous:
+                end = self._line_end(previous.end)
+                yield _Edit(end, end, new_line + self._write_entry(parent, after))
+            elif after:
+                yield _Edit(first.start, first.start, self._write_entry(parent, after) + new_line)
+
+    def _remove_lines(self, place: Place) -> _Edit:
+        """Remove an entry with the line break before it, so that additions can follow where it ended."""
+        line_end = self._line_end(place.end)
+        before = self._line_before(place.start)
+        line_start = place.start - len(before)
+        if before.strip() or line_start == 0:  # the next entry moves up, behind a list's dash or to the top
+            return _Edit(place.start, line_end, "", closes_up=True)
+        line_break = "\r\n" if self.text.endswith("\r\n", 0, line_start) else "\n"
+        return _Edit(line_start - len(line_break), line_end, "")
+
+    def _add_and_remove_in_brackets(self, parent: Array | Table, pairs: list[Pair]) -> Iterator[_Edit]:
+        separator = ",\n" + self._indentation(parent) if self._has_line_per_entry(parent) else ", "
+        places = [_place(entry) for entry in parent.written]
+        # What follows an entry is its comma and its comment, which stay or go with it.
+        next_starts = {place: following.start for place, following in pairwise(places)}
+        remaining = sum(after is not None for _, after in pairs)
+        position = places[0].start
+        for before, after in pairs:
+            if after:
+                remaining -= 1
+            if before:
+                place = _place(before)
+                position = next_starts.get(place, place.end)
+                if not after:
+                    yield _Edit(place.start, position, "")
+                elif not remaining:
+                    yield _Edit(place.end, position, "")
+                elif place == places[-1]:
+                    yield _Edit(position, position, separator)
+            elif after:
+                text = self._write_entry(parent, after)
+                yield _Edit(position, position, text + separator if remaining else text)
+
+    def _write_entry(self, parent: Array | Table, entry: Entry) -> str:
+        """Write an entry in the style of `parent`. All lines but the first are indented."""
+        if self.is_json:
+            name = f"{to_json(Scalar(entry.name))}: " if isinstance(parent, Table) else ""
+            return name + self._write_json(parent, entry.value)
+        alone = Table({entry.name: entry}) if isinstance(parent, Table) else Array([entry])
+        if not parent.is_block:
+            return to_yaml(alone, inline=True)[1:-1]
+        return self._indent(parent, to_yaml(alone, quote_lines=self.quote_lines))
+
+    def _write_json(self, parent: Array | Table, value: Node) -> str:
+        first_indentation = re.search(r"\n([ \t]+)", self.text)
+        if first_indentation and self._has_line_per_entry(parent):
+            return self._indent(parent, to_json(value, first_indentation[1]))
+        return to_json(value)
+
+    def _indent(self, parent: Array | Table, text: str) -> str:
+        return re.sub(r"\n(?=.)", "\n" + self._indentation(parent), text)
+
+    def _indentation(self, parent: Array | Table) -> str:
+        return re.sub(r"\S", " ", self._line_before(_place(parent.written[0]).start))
+
+    def _has_line_per_entry(self, parent: Array | Table) -> bool:
+        return not self._line_before(_place(parent.written[0]).start).strip()
+
+    def _line_before(self, position: int) -> str:
+        return self.text[self.text.rfind("\n", 0, position) + 1 : position]
+
+    def _line_end(self, position: int) -> int:
+        match = _LINE_END.search(self.text, position)
+        assert match is not None
+        return match.start()
+
+
+def _align_by_name(old: Table, new: Table) -> Iterator[Pair]:
+    """Pair the entries of two mappings in the new order, which inside a list is part of the stored value."""
+    positions = {name: position for position, name in enumerate(new.entries)}
+    entries = list(new.entries.values())
+    paired = 0
+    for before in old.written:
+        position = positions.get(before.name, -1)
+        if position < paired:
+            yield before, None
+            continue
+        yield from ((None, added) for added in entries[paired:position])
+        yield before, entries[position]
+        paired = position + 1
+    yield from ((None, added) for added in entries[paired:])
+
+
+def _has_entries(node: Node) -> bool:
+    if isinstance(node, Scalar):
+        return False
+    return bool(node.entries if isinstance(node, Table) else node.written)
+
+
+def _place(entry: Entry) -> Place:
+    assert entry.place is not None
+    return entry.place

@@ -1,0 +1,55 @@
+"""JSON Lines, which holds any keys and values, one pair to a line."""
+
+import base64
+import json
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from kvclient.cli.common import preview
+from kvclient.cli.formats.tree import FormatError
+from kvclient.cli.render import json_line, text_field
+
+INCOMPLETE_LINE: Final = b'{"error": "the export failed here, so it is incomplete"}\n'
+
+
+def encode_line(key: bytes, value: bytes) -> bytes:
+    """Encode a key and its value as one line of JSON."""
+    return json_line(text_field("key", key) | text_field("value", value))
+
+
+def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key and value of each non-blank line. Raise `FormatError` if it is malformed or not under `prefix`."""
+    for number, line in enumerate(lines, start=1):
+        if not line.strip():
+            continue
+        try:
+            document = json.loads(line.rstrip())
+            key = _decode_field(document, "key")
+            value = _decode_field(document, "value")
+        except (ValueError, TypeError, RecursionError) as error:
+            reason = describe_json_error(error) if isinstance(error, json.JSONDecodeError) else error
+            hint = "; if this is not JSON Lines, pass --format" if number == 1 else ""
+            raise FormatError(f"line {number}: {reason}{hint}") from None
+        if not key:
+            raise FormatError(f"line {number}: the key is empty")
+        if not key.startswith(prefix):
+            raise FormatError(
+                f"line {number}: {preview(key)} is not under {preview(prefix)}; JSON Lines has whole keys"
+            )
+        yield key, value
+
+
+def _decode_field(document: Any, name: str) -> bytes:
+    if not isinstance(document, dict):
+        raise TypeError('expected an object such as {"key": "a", "value": "b"}')
+    if isinstance(text := document.get(name), str):
+        return text.encode()
+    if isinstance(text := document.get(f"{name}_base64"), str):
+        return base64.b64decode(text, validate=True)
+    raise ValueError(document.get("error") or f'missing string field "{name}" or "{name}_base64"')
+
+
+def describe_json_error(error: json.JSONDecodeError) -> str:
+    """Say what is wrong, and in which column."""
+    # Some messages already lead up to a position, such as "Unterminated string starting at".
+    return f"{error.msg.removesuffix(' at')} at column {error.colno}"

@@ -1,0 +1,188 @@
+"""The tree that every configuration file is parsed into, and the keys that it stands for.
+
+Two nodes are equal if they mean the same, wherever and however they are written.
+"""
+
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from difflib import SequenceMatcher
+from enum import Enum, auto
+from itertools import zip_longest
+from typing import Final, NamedTuple, TypeAlias
+
+from kvclient.cli.common import preview
+
+EXPANSION_BYTES_MAX: Final = 16 << 20  # of all aliases or variables in a file
+_NAME_BYTES_MAX: Final = 256 << 20  # of all keys, each of which repeats the names of its parents
+
+
+class FormatError(ValueError):
+    """A file is malformed, or a format cannot hold some data. The message names the place."""
+
+
+class Kind(Enum):
+    """The type of a scalar. Numbers, booleans and null are spelled as in JSON."""
+
+    STRING = auto()
+    NUMBER = auto()
+    BOOLEAN = auto()
+    NULL = auto()
+    AMBIGUOUS = auto()  # unquoted YAML whose type depends on the parser or is not in JSON, such as `no` or a date
+
+
+@dataclass(frozen=True, slots=True)
+class Scalar:
+    """A single value. `quote` is the quotation mark around it in a YAML file, if any."""
+
+    text: str
+    kind: Kind = Kind.STRING
+    quote: str | None = field(default=None, compare=False)
+
+
+NULL: Final = Scalar("null", Kind.NULL)
+
+
+class Place(NamedTuple):
+    """Where an entry is written, in characters from the start of the file."""
+
+    start: int  # of the name, or of a list item with its dash
+    value_start: int  # just after the colon or dash
+    end: int
+    anchor: str | None = None
+    is_alias: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A member of a mapping, or an item of a list, whose name is empty."""
+
+    name: str
+    value: "Node"
+    line: int | None = field(default=None, compare=False)
+    place: Place | None = field(default=None, compare=False)
+    has_plain_name: bool = field(default=False, compare=False)  # YAML tells `80:` from `"80":`
+
+    @property
+    def is_merge(self) -> bool:
+        """Whether this is YAML's `<<`, which includes the entries of other mappings."""
+        return self.has_plain_name and self.name == "<<"
+
+
+@dataclass(frozen=True, slots=True)
+class Array:
+    """A list. `is_block` means that it is written with dashes rather than brackets."""
+
+    written: list[Entry]
+    is_block: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A mapping. `entries` includes what `<<` merges into it, whereas `written` has the `<<` itself."""
+
+    entries: dict[str, Entry]
+    written: list[Entry] = field(default_factory=list, compare=False)
+    is_block: bool = field(default=False, compare=False)
+
+
+Node: TypeAlias = Scalar | Array | Table
+Path: TypeAlias = tuple[str, ...]
+Pair: TypeAlias = tuple[Entry | None, Entry | None]  # an entry before and after a change; None where it is absent
+
+
+class Document(NamedTuple):
+    """A parsed file: its top level, where that is written, and what the user should know about how it was read."""
+
+    root: Node
+    start: int = 0
+    end: int = 0
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def table(self) -> Table:
+        """The top level. Raises `FormatError` unless it is a mapping."""
+        if not isinstance(self.root, Table):
+            raise FormatError("the top level must be a mapping of names to values")
+        return self.root
+
+
+def describe(path: str, line: int | None = None) -> str:
+    """Name a setting for a message, as in "line 3: 'db/host'"."""
+    name = preview(path.encode(errors="backslashreplace"))
+    return f"line {line}: '{name}'" if line else f"'{name}'"
+
+
+def index_by_name(entries: Iterable[Entry], path: Path) -> dict[str, Entry]:
+    """Index the entries of the mapping at `path`. Raise `FormatError` if a name is repeated."""
+    by_name = {}
+    for entry in entries:
+        if entry.name in by_name:
+            raise FormatError(f"{describe('/'.join((*path, entry.name)), entry.line)} is repeated")
+        by_name[entry.name] = entry
+    return by_name
+
+
+def leaves(table: Table, folder: str = "") -> Iterator[tuple[str, Entry]]:
+    """Yield every scalar, list and empty mapping outside lists, with its names joined by "/"."""
+    for name, entry in table.entries.items():
+        if isinstance(entry.value, Table) and entry.value.entries:
+            yield from leaves(entry.value, f"{folder}{name}/")
+        else:
+            yield folder + name, entry
+
+
+def flatten(root: Table, prefix: bytes) -> dict[bytes, bytes | None]:
+    """Return each key with its value, which is None for null. Raise `FormatError` if a setting cannot be a key."""
+    values: dict[bytes, bytes | None] = {}
+    name_bytes = 0
+    for path, entry in leaves(root):
+        try:
+            key = prefix + path.encode()
+            value = None if entry.value == NULL else to_text(entry.value).encode()
+        except UnicodeEncodeError:
+            raise _error(entry, path, "has half of a surrogate pair, which UTF-8 cannot hold") from None
+        if not key:
+            raise _error(entry, path, "is an empty key; pass --prefix")
+        if key in values:
+            raise _error(entry, path, "collides with an earlier name, because nested names are joined by /")
+        name_bytes += len(key)
+        if name_bytes > _NAME_BYTES_MAX:
+            raise _error(entry, path, f"takes the keys beyond {_NAME_BYTES_MAX >> 20} MiB; use JSON Lines")
+        values[key] = value
+    return values
+
+
+def _error(entry: Entry, path: str, problem: str) -> FormatError:
+    return FormatError(f"{describe(path, entry.line)} {problem}")
+
+
+def to_text(node: Node) -> str:
+    """Return the value that the store holds for a node."""
+    return node.text if isinstance(node, Scalar) else to_json(node)
+
+
+def to_json(node: Node, indent: str = "") -> str:
+    """Write JSON, on one line unless `indent` is given. Unlike `json.dumps`, keep every digit of a number."""
+    if isinstance(node, Scalar):
+        is_text = node.kind in (Kind.STRING, Kind.AMBIGUOUS)
+        return json.dumps(node.text, ensure_ascii=False) if is_text else node.text
+    if isinstance(node, Array):
+        opening, closing = "[", "]"
+        items = [to_json(entry.value, indent) for entry in node.written]
+    else:
+        opening, closing = "{", "}"
+        items = [f"{to_json(Scalar(name))}: {to_json(entry.value, indent)}" for name, entry in node.entries.items()]
+    if not (indent and items):
+        return opening + ", ".join(items) + closing
+    body = "\n" + ",\n".join(items)
+    return opening + body.replace("\n", "\n" + indent) + "\n" + closing
+
+
+def align(old: Array, new: Array) -> Iterator[Pair]:
+    """Pair the items of two versions of a list, as a diff pairs lines."""
+    matcher = SequenceMatcher(
+        a=[to_json(entry.value) for entry in old.written], b=[to_json(entry.value) for entry in new.written]
+    )
+    for _, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        yield from zip_longest(old.written[old_start:old_end], new.written[new_start:new_end])

@@ -1,0 +1,185 @@
+"""Decides what an exported file should mean: where each key goes in its tree, and which type each value gets.
+
+The store holds only text, so the file decides both wherever it can. A new file is an empty tree.
+"""
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from decimal import Decimal
+from typing import Final
+
+from kvclient.cli.formats.parsers import parse_json
+from kvclient.cli.formats.tree import (
+    NULL,
+    Array,
+    Entry,
+    FormatError,
+    Kind,
+    Node,
+    Scalar,
+    Table,
+    align,
+    leaves,
+    to_json,
+    to_text,
+)
+from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, read_unquoted
+
+_DEPTH_MAX: Final = 32  # of folders, and of a list in them; what lies deeper is written as text
+_EMPTY_VALUE: Final = Table({})  # of a new key; unlike a `{}` that the file has, nothing is added inside it
+
+
+def update_tree(root: Table, values: Mapping[str, str]) -> Table:
+    """Return a copy of `root` that has exactly the settings in `values`, whose names are joined by "/"."""
+    updated = _copy_with_values(root, "", values)
+    known = {path for path, _ in leaves(root)}
+    for path in sorted(values.keys() - known):
+        _add(updated, path, _guess_type(values[path]))
+    _drop_empty_tables(updated, "", values)
+    return updated
+
+
+def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> Table:
+    entries = {}
+    for name, entry in table.entries.items():
+        path = folder + name
+        value = entry.value
+        if isinstance(value, Table) and value.entries:
+            value = _copy_with_values(value, f"{path}/", values)
+        elif path in values:
+            value = _keep_type(value, values[path])
+        elif value != NULL:
+            value = Table({})  # holds the position, in case the setting has become a folder
+        entries[name] = replace(entry, value=value)
+    return Table(entries, table.written)
+
+
+def _drop_empty_tables(table: Table, folder: str, values: Mapping[str, str]) -> None:
+    """Remove each empty mapping that is not a key, since an import would make it one."""
+    for name, entry in list(table.entries.items()):
+        if isinstance(entry.value, Table):
+            _drop_empty_tables(entry.value, f"{folder}{name}/", values)
+            if not entry.value.entries and folder + name not in values:
+                del table.entries[name]
+
+
+def _add(table: Table, path: str, value: Node) -> None:
+    for _ in range(_DEPTH_MAX):
+        name = _choose_parent(table, path)
+        if name is None:
+            break
+        entry = table.entries.get(name, Entry(name, NULL))
+        child = entry.value if isinstance(entry.value, Table) else Table({})
+        table.entries[name] = replace(entry, value=child)
+        table = child
+        path = path.removeprefix(f"{name}/")
+    displaced = table.entries.get(path, Entry(path, NULL))
+    table.entries[path] = replace(displaced, value=value)
+    if isinstance(displaced.value, Table):  # beside a key `a`, `a/b` keeps its slash
+        for name, entry in displaced.value.entries.items():
+            if entry.value != NULL:
+                table.entries[f"{path}/{name}"] = Entry(f"{path}/{name}", entry.value)
+
+
+def _choose_parent(table: Table, path: str) -> str | None:
+    """Return the name of the mapping in `table` that should hold `path`, or None if `table` itself should."""
+    parents = [path[: slash.start()] for slash in re.finditer("/", path)]
+    if not parents or path in table.entries:
+        return None
+    for name in reversed(parents):
+        if name in table.entries:
+            value = table.entries[name].value
+            is_folder = value == NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
+            return name if is_folder else None
+    for sibling in table.written:
+        first, slash, _ = sibling.name.partition("/")
+        are_both_domains = "." in first and "." in parents[0]  # as in Kubernetes's labels
+        if slash and (first == parents[0] or are_both_domains):
+            return None
+    return parents[0]
+
+
+def _keep_type(old: Node, text: str) -> Node:
+    """Return a node for `text`, of the same type as `old` if possible."""
+    match old:
+        case Table() if text == "{}":
+            return Table({})
+        case Array() | Scalar() if old != NULL and text == to_text(old):
+            return old
+        case Array():
+            return _keep_item_types(old, _parse_list(text) or _guess_type(text))
+        case Scalar(kind=Kind.STRING):
+            return replace(old, text=text)
+        case Scalar(kind=Kind.NUMBER) if JSON_NUMBER.fullmatch(text):
+            return Scalar(text, Kind.NUMBER)
+        case Scalar(kind=Kind.BOOLEAN) if text.lower() in ("true", "false"):
+            return Scalar(text.lower(), Kind.BOOLEAN)
+        case Scalar(kind=Kind.AMBIGUOUS) if _is_ambiguous_like(old, text):
+            return Scalar(text, Kind.AMBIGUOUS)
+        case _:
+            return _guess_type(text)
+
+
+def _is_ambiguous_like(old: Scalar, text: str) -> bool:
+    """Return whether `text` is of the same sort as `old`, as `no` is for `yes`, and `0600` for `0644`."""
+    is_ambiguous = text.isprintable() and read_unquoted(text).kind is Kind.AMBIGUOUS
+    return is_ambiguous and implied_type(text) == implied_type(old.text)
+
+
+def _keep_item_types(old: Node, new: Node) -> Node:
+    """Restore in a changed list what its JSON does not record: which strings and names had no quotes."""
+
+    def keep(before: Entry | None, after: Entry) -> Entry:
+        return replace(before, value=_keep_item_types(before.value, after.value)) if before else after
+
+    match old, new:
+        case Array(), Array():
+            return Array([keep(before, after) for before, after in align(old, new) if after])
+        case Table(), Table():
+            return Table({name: keep(old.entries.get(name), entry) for name, entry in new.entries.items()})
+        case Scalar(kind=Kind.AMBIGUOUS), Scalar(kind=Kind.STRING) if _is_ambiguous_like(old, new.text):
+            return replace(old, text=new.text)
+        case Scalar(kind=Kind.STRING), Scalar(kind=Kind.STRING):
+            return replace(old, text=new.text)
+        case _:
+            return new
+
+
+def _guess_type(text: str) -> Node:
+    """Return the boolean, number, list or empty mapping that is imported as exactly `text`, or else a string."""
+    if text in ("true", "false"):
+        return Scalar(text, Kind.BOOLEAN)
+    if _is_number(text):
+        return Scalar(text, Kind.NUMBER)
+    if text == "{}":
+        return _EMPTY_VALUE
+    array = _parse_list(text)
+    return array if array and to_json(array) == text else Scalar(text)
+
+
+def _is_number(text: str) -> bool:
+    """Return whether `text` is a number as programs write one, unlike the version 3.10 or the commit 123e456."""
+    if re.fullmatch(r"0|-?[1-9][0-9]{0,19}", text):  # 64 bits take 20 digits
+        return True
+    if not JSON_NUMBER.fullmatch(text):
+        return False
+    has_signed_exponent = re.search(r"[eE][-+]", text) is not None
+    return has_signed_exponent or text == format(Decimal(repr(float(text))), "f")
+
+
+def _parse_list(text: str) -> Node | None:
+    if text.lstrip().startswith("["):
+        with suppress(FormatError, RecursionError, UnicodeEncodeError):
+            array = parse_json(text).root
+            to_json(array).encode()  # fails on half of a surrogate pair
+            if _depth(array) <= _DEPTH_MAX:
+                return array
+    return None
+
+
+def _depth(node: Node) -> int:
+    if isinstance(node, Scalar):
+        return 0
+    return 1 + max((_depth(entry.value) for entry in node.written), default=0)

@@ -1,0 +1,307 @@
+"""Converts between YAML and the tree, with PyYAML's parser and emitter."""
+
+import math
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+import yaml
+
+from kvclient.cli.formats.tree import (
+    EXPANSION_BYTES_MAX,
+    NULL,
+    Array,
+    Document,
+    Entry,
+    FormatError,
+    Kind,
+    Node,
+    Path,
+    Place,
+    Scalar,
+    Table,
+    describe,
+    index_by_name,
+    leaves,
+)
+
+JSON_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
+
+_DEPTH_MAX: Final = 100
+_NODE_BYTES: Final = 100  # roughly the memory of a node, apart from its text
+_TAG: Final = "tag:yaml.org,2002:"
+_KNOWN_TAGS: Final = {_TAG + name for name in ("str", "int", "float", "bool", "null", "map", "seq")}
+_RESOLVER: Final[Any] = yaml.resolver.Resolver()
+_YAML_1_2_NUMBER: Final = re.compile(r"0o[0-7]+|[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
+_UP_TO_DASH: Final = re.compile(r"(?:\s|#[^\r\n]*|[&!]\S*)*+-")  # past comments, and the list's anchor and tag
+_UP_TO_COLON: Final = re.compile(r"(?:\s|#[^\r\n]*)*+:")
+
+
+# Scalars
+
+
+def implied_type(text: str) -> str:
+    """Return the type of an unquoted scalar in YAML 1.1, such as "str", "bool" or "timestamp"."""
+    tag: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))
+    return tag.removeprefix(_TAG)
+
+
+def read_unquoted(text: str) -> Scalar:
+    """Read a scalar that has neither quotes nor a tag."""
+    type_name = implied_type(text)
+    if type_name == "str" and _YAML_1_2_NUMBER.fullmatch(text):
+        return Scalar(text, Kind.AMBIGUOUS)
+    return _read_scalar(text, type_name)
+
+
+def _read_scalar(text: str, type_name: str) -> Scalar:
+    with suppress(ValueError):  # Python rejects the very numbers that parsers disagree on, such as 010 and 22:22
+        match type_name:
+            case "str":
+                return Scalar(text)
+            case "null":
+                return NULL
+            case "bool" if text.lower() in ("true", "false"):
+                return Scalar(text.lower(), Kind.BOOLEAN)
+            case "int" | "float" if JSON_NUMBER.fullmatch(text):
+                return Scalar(text, Kind.NUMBER)
+            case "int":
+                return Scalar(str(int(text, 0)), Kind.NUMBER)
+            case "float" if math.isfinite(float(text)):
+                return Scalar(repr(float(text)), Kind.NUMBER)
+    return Scalar(text, Kind.AMBIGUOUS)
+
+
+# Reading
+
+
+def parse_yaml(text: str, number: int | None) -> Document:
+    """Parse the document with this number, or the only one. Raise `FormatError` if the text is malformed."""
+    if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):  # the parser's own error has no line
+        line = text.count("\n", 0, unprintable.start()) + 1
+        raise FormatError(f"line {line}: YAML does not allow the character {unprintable[0]!r}")
+    try:
+        return _Composer(text).document(number)
+    except yaml.MarkedYAMLError as error:
+        parts = ((error.context_mark, error.context), (error.problem_mark, error.problem))
+        described = [f"line {mark.line + 1}, column {mark.column + 1}: {what}" for mark, what in parts if mark]
+        raise FormatError("; ".join(described)) from None
+
+
+def warn_of_ambiguous_lists(root: Table) -> Iterator[str]:
+    """Yield a warning for each list with an ambiguous scalar. Outside lists, the store does not have to pick a type."""
+    for path, entry in leaves(root):
+        item = next(_ambiguous_entries(entry.value), None)
+        if item is not None:
+            yield (
+                f"{describe(path, item.line)} has an unquoted item that is stored as a string, though some parsers "
+                "read another type; quote it, or spell it as in JSON"
+            )
+
+
+def _ambiguous_entries(node: Node) -> Iterator[Entry]:
+    if isinstance(node, Scalar):
+        return
+    for entry in node.written:
+        if isinstance(entry.value, Scalar) and entry.value.kind is Kind.AMBIGUOUS:
+            yield entry
+        yield from _ambiguous_entries(entry.value)
+
+
+class _Composer:
+    """Builds a tree from PyYAML's events. Its own composer forgets where aliases are, and sets no limits."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._events: Iterator[Any] = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+        self._anchors: dict[str, tuple[Node, int]] = {}  # each with its expanded size
+        self._size_bytes = 0  # of the nodes so far, with aliases expanded
+        self._alias_bytes = 0
+        self._end = 0  # of the last node in the text, without the comments and blank lines after it
+
+    def document(self, number: int | None) -> Document:
+        documents: list[Document] = []
+        for event in self._events:
+            if not isinstance(event, yaml.NodeEvent):
+                continue
+            document = self._document(event)
+            if document.root == NULL:
+                continue
+            if documents and number is None:
+                raise _error(event, "a second document begins; choose one, as with --document 1")
+            documents.append(document)
+        if number is None:
+            return documents[0] if documents else Document(Table({}), len(self._text), len(self._text))
+        if number > len(documents):
+            raise FormatError(f"there is no document {number}; the file has {len(documents)}")
+        return documents[number - 1]
+
+    def _document(self, event: Any) -> Document:
+        root = self._node(event, ())
+        return Document(root, event.start_mark.index, self._end)
+
+    def _node(self, event: Any, path: Path) -> Node:
+        if isinstance(event, yaml.AliasEvent):
+            return self._alias(event)
+        if len(path) > _DEPTH_MAX:
+            raise _error(event, f"the nesting is deeper than {_DEPTH_MAX} levels")
+        if event.tag is not None and event.tag not in _KNOWN_TAGS:
+            raise _error(event, f"a value cannot hold the tag {event.tag}; remove it, or quote it with its value")
+        size_before = self._size_bytes
+        self._size_bytes += _NODE_BYTES
+        node: Node
+        if isinstance(event, yaml.ScalarEvent):
+            node = self._scalar(event)
+        elif isinstance(event, yaml.SequenceStartEvent):
+            node = self._array(event, path)
+        else:
+            node = self._table(event, path)
+        if event.anchor is not None:
+            self._anchors[event.anchor] = node, self._size_bytes - size_before
+        return node
+
+    def _scalar(self, event: Any) -> Scalar:
+        self._size_bytes += len(event.value)
+        self._end = event.end_mark.index
+        if event.style in ("|", ">"):
+            self._end = self._end_of_block_scalar(event)
+        if event.tag:
+            return _read_scalar(event.value, event.tag.removeprefix(_TAG))
+        if event.style:
+            return Scalar(event.value, quote=event.style if event.style in "'\"" else None)
+        return read_unquoted(event.value)
+
+    def _end_of_block_scalar(self, event: Any) -> int:
+        start: int = event.start_mark.index
+        source = self._text[start : event.end_mark.index]
+        if event.value.endswith("\n\n"):  # with |+, the blank lines belong to the value
+            return start + len(source.removesuffix("\n").removesuffix("\r"))
+        return start + len(source.rstrip("\r\n"))
+
+    def _alias(self, event: Any) -> Node:
+        if event.anchor not in self._anchors:
+            raise _error(event, f"the alias *{event.anchor} is undefined, or refers to its own parent")
+        node, size_bytes = self._anchors[event.anchor]
+        self._end = event.end_mark.index
+        self._size_bytes += size_bytes
+        self._alias_bytes += size_bytes
+        if self._alias_bytes > EXPANSION_BYTES_MAX:
+            raise _error(event, f"the aliases expand to more than {EXPANSION_BYTES_MAX >> 20} MiB")
+        return node
+
+    def _children(self, parent: Any) -> Iterator[Any]:
+        """Yield the first event of each entry of a collection. The caller consumes the entry's other events."""
+        self._end = parent.start_mark.index
+        event: Any = next(self._events)
+        while not isinstance(event, yaml.CollectionEndEvent):
+            yield event
+            event = next(self._events)
+        if parent.flow_style:
+            assert event.end_mark is not None
+            self._end = event.end_mark.index
+
+    def _array(self, parent: Any, path: Path) -> Array:
+        items: list[Entry] = []
+        for event in self._children(parent):
+            start = value_start = event.start_mark.index
+            if not parent.flow_style:
+                value_start = self._skip(_UP_TO_DASH)
+                start = value_start - 1
+            value = self._node(event, (*path, str(len(items))))
+            items.append(Entry("", value, event.start_mark.line + 1, self._place(event, start, value_start)))
+        return Array(items, is_block=not parent.flow_style)
+
+    def _table(self, parent: Any, path: Path) -> Table:
+        """Read a mapping, and apply its merge keys (https://yaml.org/type/merge.html)."""
+        written = [self._member(event, path) for event in self._children(parent)]
+        merged: dict[str, Entry] = {}
+        for entry in written:
+            if entry.is_merge:
+                merged |= _merged_entries(entry)
+        own = index_by_name((entry for entry in written if not entry.is_merge), path)
+        inherited = {name: entry for name, entry in merged.items() if name not in own}
+        return Table(inherited | own, written, is_block=not parent.flow_style)
+
+    def _member(self, event: Any, path: Path) -> Entry:
+        name_node = self._node(event, (*path, "?"))
+        if not isinstance(name_node, Scalar):
+            raise _error(event, "a name must be text; if this is a template's {{ }}, render or quote it")
+        name = getattr(event, "value", name_node.text)  # as it is written, unless it is an alias
+        start = event.start_mark.index
+        if self._text.endswith("? ", 0, start):
+            start -= len("? ")
+        value_start = self._skip(_UP_TO_COLON)
+        value_event = next(self._events)
+        value = self._node(value_event, (*path, name))
+        place = self._place(value_event, start, value_start)
+        return Entry(name, value, event.start_mark.line + 1, place, has_plain_name=name_node.kind is not Kind.STRING)
+
+    def _skip(self, pattern: re.Pattern[str]) -> int:
+        """Return the end of the punctuation that follows the last node. The parser has no event for it."""
+        match = pattern.match(self._text, self._end)
+        return match.end() if match else self._end
+
+    def _place(self, value_event: Any, start: int, value_start: int) -> Place:
+        if isinstance(value_event, yaml.AliasEvent):
+            return Place(start, value_start, self._end, is_alias=True)
+        return Place(start, value_start, self._end, value_event.anchor)
+
+
+def _merged_entries(merge: Entry) -> dict[str, Entry]:
+    entries: dict[str, Entry] = {}
+    sources = merge.value.written if isinstance(merge.value, Array) else [merge]
+    for source in sources:
+        if not isinstance(source.value, Table):
+            raise FormatError(f"line {merge.line}: << takes a mapping or a list of mappings")
+        for name, entry in source.value.entries.items():
+            entries.setdefault(name, entry)
+    return entries
+
+
+def _error(event: Any, problem: str) -> FormatError:
+    return FormatError(f"line {event.start_mark.line + 1}: {problem}")
+
+
+# Writing
+
+
+def to_yaml(node: Array | Table, *, inline: bool = False, quote_lines: bool = False) -> str:
+    """Write YAML, without a final line break.
+
+    Args:
+        inline: Write one line, with brackets and braces.
+        quote_lines: Write a string of several lines in quotes, rather than after `|`.
+    """
+
+    def represent(node: Node) -> yaml.Node:
+        if isinstance(node, Scalar):
+            return _represent_scalar(node, quote_lines=quote_lines)
+        if isinstance(node, Array):
+            return yaml.SequenceNode(_TAG + "seq", [represent(item.value) for item in node.written], flow_style=inline)
+        members = []
+        for entry in node.entries.values():
+            name = Scalar(entry.name, Kind.AMBIGUOUS if entry.has_plain_name else Kind.STRING)
+            members.append((_represent_scalar(name, quote_lines=True), represent(entry.value)))
+        return yaml.MappingNode(_TAG + "map", members, flow_style=inline)
+
+    text: str = yaml.serialize(represent(node), Dumper=yaml.SafeDumper, allow_unicode=True, width=sys.maxsize)
+    return text.removesuffix("\n")
+
+
+def _represent_scalar(scalar: Scalar, *, quote_lines: bool) -> yaml.ScalarNode:
+    text = scalar.text
+    if scalar.kind is Kind.NUMBER and implied_type(text) == "str":  # YAML 1.1 needs a tag to read 1e-05 as a number
+        return yaml.ScalarNode(_TAG + "float", text)
+    if scalar.kind is not Kind.STRING:
+        return yaml.ScalarNode(_TAG + implied_type(text), text)
+    style = scalar.quote
+    if not text.replace("\n", "").isprintable():  # only escapes keep Unicode's other line breaks
+        style = '"'
+    elif "\n" in text:
+        ends_with_blank_line = not text.splitlines()[-1]  # as a block, it would take in the blank lines after it
+        style = '"' if quote_lines or ends_with_blank_line else "|"
+    elif text.lower() in ("y", "n") or _YAML_1_2_NUMBER.fullmatch(text):
+        style = style or "'"  # PyYAML reads these as text, but other parsers do not
+    return yaml.ScalarNode(_TAG + "str", text, style=style)

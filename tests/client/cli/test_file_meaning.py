@@ -1,0 +1,229 @@
+"""Imports and exports, judged by each file's own parser."""
+
+import io
+import json
+import random
+import subprocess
+from contextlib import suppress
+
+import pytest
+import yaml
+from dotenv import dotenv_values
+from kvclient.cli import formats
+from kvclient.cli.formats import FormatError
+
+from tests.client.cli.test_formats import AWKWARD, assert_agrees, flatten, read, write_tree
+from tests.seeds import seeds
+
+NAMES = ["a", "b", "c", "d", "é😀", "on", "80", "example.org/tier", "x y", "two\nlines"]
+# PyYAML writes these in ways that YAML 1.2 reads differently: as numbers, and not as line breaks.
+DISPUTED = ["08", "1e3", "1e+16", "\x85", "\u2028"]
+WORDS = [text for text in AWKWARD if len(text) < 20 and text not in DISPUTED]
+WORDS += ["one\ntwo\n", "é😀", "False", "a long line " * 9]
+SCALARS = [None, None, True, False, 0, -7, 2**63, 0.5, 0.00001, 1e30]
+
+
+def generate(rng: random.Random, shared: list, depth: int = 3):
+    """Generate a value. PyYAML writes a collection that is drawn again from `shared` as an alias."""
+    choice = rng.random()
+    if depth == 0 or choice < 0.4:
+        return rng.choice(rng.choice([WORDS, SCALARS]))
+    if shared and choice < 0.45:
+        return rng.choice(shared)
+    children = {name: generate(rng, shared, depth - 1) for name in rng.sample(NAMES, rng.randrange(4))}
+    shared.append(children if choice < 0.8 else list(children.values()))
+    return shared[-1]
+
+
+def dump(rng: random.Random, tree, file_format: str) -> str:
+    if file_format == "json":
+        text = json.dumps(tree, indent=rng.choice([None, 0, 2, "\t"]), ensure_ascii=rng.random() < 0.5)
+    else:
+        text = yaml.safe_dump(
+            tree,
+            default_flow_style=rng.choice([False, False, None, True]),
+            default_style=rng.choice([None, None, None, "|", ">", '"']),
+            indent=rng.choice([2, 4]),
+            allow_unicode=rng.random() < 0.5,
+            explicit_start=rng.random() < 0.3,
+            sort_keys=False,
+        )
+        endings = ["", "", "", "", "  # a: - note", "\n", "\n        # note"]
+        commented = "\n".join(line + rng.choice(endings) for line in text.split("\n")[:-1])
+        with suppress(yaml.YAMLError, ValueError, KeyError):
+            if yaml.safe_load(commented) == tree:  # no comment has landed inside a value
+                text = commented
+    return (text + rng.choice(["", "\n"])).replace("\n", rng.choice(["\n", "\n", "\r\n"]))
+
+
+def members(tree):
+    """Yield each mapping outside lists with each of its names."""
+    for name, value in tree.items():
+        yield tree, name
+        if isinstance(value, dict):
+            yield from members(value)
+
+
+def change(rng: random.Random, value):
+    """Return another value of the same type."""
+    match value:
+        case str():
+            return rng.choice(WORDS)
+        case bool():
+            return not value
+        case int() | float():
+            return rng.choice([value + 1, 0.00002])
+        case list():
+            items = [change(rng, item) if rng.random() < 0.4 else item for item in value if rng.random() < 0.8]
+            items.insert(rng.randint(0, len(items)), generate(rng, [], depth=2))
+            return items
+        case dict():
+            return {name: change(rng, item) for name, item in value.items() if rng.random() < 0.7} | {"new": 1}
+    return "set"
+
+
+def make_three_changes(rng: random.Random, tree) -> None:
+    leaves = [(table, name) for table, name in members(tree) if not isinstance(table[name], dict)]
+    table, name = leaves.pop(rng.randrange(len(leaves)))
+    table[name] = change(rng, table[name])
+    table, _ = rng.choice(list(members(tree)))
+    table["added"] = rng.choice(["text", "null", "no", "", "a\nb\n", 7, 0.00001, False, [1, "2"], {"deep": 1}])
+    deletable = [(table, name) for table, name in leaves if len(table) > 1 and table[name] is not None]
+    if deletable:
+        table, name = rng.choice(deletable)
+        del table[name]
+
+
+def export(text: str, changes: dict[str, str | None], file_format: str = "yaml") -> str:
+    """Import a file, change or delete keys, and export onto the file."""
+    keys = read(text, file_format) | changes
+    values = {name.encode(): value.encode() for name, value in keys.items() if value is not None}
+    return write_tree(values, file_format, b"", text.encode()).decode()
+
+
+def check_three_changes(rng: random.Random, text: str, file_format: str) -> None:
+    load = yaml.safe_load if file_format == "yaml" else json.loads
+    tree = json.loads(json.dumps(load(text)))  # no longer shares what aliases did
+    assert_agrees(read(text, file_format), tree)
+    assert export(text, {}, file_format) == text
+    before = dict(flatten(tree))
+    make_three_changes(rng, tree)
+    after = dict(flatten(tree))
+    changes = {name: after.get(name) for name in before | after if before.get(name) != after.get(name)}
+    exported = export(text, changes, file_format)
+    assert json.dumps(load(exported), sort_keys=True) == json.dumps(tree, sort_keys=True)
+    assert dict(flatten(load(exported))) == after
+    assert_agrees(read(exported, file_format), tree)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file_format", ["yaml", "json"])
+@pytest.mark.parametrize("seed", seeds([0], "generated", per_run=2))
+def test_export_changes_just_what_has_changed(seed, file_format):
+    rng = random.Random(seed)
+    for _ in range(100):
+        shared = []
+        tree = {name: generate(rng, shared) for name in rng.sample(NAMES, 3)} | {"last": rng.choice(WORDS)}
+        text = dump(rng, tree, file_format)
+        try:
+            check_three_changes(rng, text, file_format)
+        except FormatError:
+            if "&id" not in text:  # only an anchor is a reason to refuse
+                raise
+
+
+SPELLINGS = [
+    *("False", "TRUE", "~", "Null", "'null'", "''"),
+    *("0.00001", "1.10", "1.0e-05", ".5", "1.", "+1", "1_000", "0x1F", "0b11", "9007199254740993"),
+]
+
+
+@pytest.mark.parametrize("written", SPELLINGS)
+def test_scalar_keeps_its_meaning_in_the_store_and_in_a_new_file(written):
+    text = f"alone: {written}\nlisted: [{written}, {{in: {written}}}]\nempty:\nexample.org/tier: web # note\n"
+    tree = yaml.safe_load(text)
+    keys = read(text, "yaml")
+    assert_agrees(keys, tree)
+    assert export(text, {}) == text
+    for new in yaml.safe_load(export("", keys)), json.loads(export("{}", keys, "json")):
+        assert new["listed"] == tree["listed"]
+        assert new.get("alone") == ("1.10" if written == "1.10" else tree["alone"])  # it may be a version
+
+
+@pytest.mark.parametrize("written", ["no", "On", "0644", "0o17", "22:22", "1e3", ".inf", "2026-01-01"])
+def test_list_item_that_parsers_disagree_on_is_reported(written):
+    layer = formats.read_layer(f"a: {written}\nb:\n- c: {written}\nd: ['{written}']".encode(), "yaml", b"")
+    assert layer.values[b"a"].decode() == json.loads(layer.values[b"b"])[0]["c"] == written
+    (warning,) = layer.warnings
+    assert "line 3: 'b'" in warning
+
+
+@pytest.mark.parametrize(
+    ("text", "changes", "expected"),
+    [
+        ('\ufeff# top\na:   "1.2"  # why\n\nb: 1\n', {"a": "1.3"}, '\ufeff# top\na:   "1.3"  # why\n\nb: 1\n'),
+        ("a: yes\nb: 0644\nc: 1", {"a": "no", "b": "0600", "c": "x"}, "a: no\nb: 0600\nc: x"),
+        ("a: 1\nb:\n    c: 1\n# end\n", {"a": None, "b/d": "2"}, "b:\n    c: 1\n    d: 2\n# end\n"),
+        ("a: {b: 1}\nc: 1\n", {"a/b": None}, "c: 1\n"),
+        ("a: {b: 1}\nc: 1\n", {"a/b": None, "a": "{}"}, "a: {}\nc: 1\n"),
+        ("a: {b: 1}\n", {"a": "x"}, "a: x\na/b: 1\n"),
+        ("a: 1 # why\nb:\n", {"a": None, "a/x": "1", "b/y": "2"}, "a: # why\n  x: 1\nb:\n  'y': 2\n"),
+        ("a: {x.org/b: 1}", {"a/y.org/c": "2"}, "a: {x.org/b: 1, y.org/c: 2}"),
+        ("a:\n  - yes # why\n  - 2\n", {"a": '[0, "yes", 3]'}, "a:\n  - 0\n  - yes # why\n  - 3\n"),
+        ("a: [\n  1, # one\n  2, # two\n  3\n]", {"a": "[1, 3]"}, "a: [\n  1, # one\n  3\n]"),
+        ("a:\n- b: 1\n  c: 2\n", {"a": '[{"c": 2}]'}, "a:\n- c: 2\n"),
+        ("a:\n-   b: 1\n", {"a": "[[1, 2]]"}, "a:\n- - 1\n  - 2\n"),
+        ("a: x # why\n", {"a": "1\n2\n"}, "a: | # why\n  1\n  2\n"),
+        ("a: x\n  # why\n", {"a": "1\n2\n"}, 'a: "1\\n2\\n"\n  # why\n'),
+        ("a: &x 1\nb: *x\n", {"a": "2", "b": "2"}, "a: &x 2\nb: *x\n"),
+        ("a: &x 1\nb: *x\n", {"a": "2"}, "a: &x 2\nb: 1\n"),
+        ("a: &x {k: 1}\nb:\n  <<: *x\n", {"b/k": "2"}, "a: &x {k: 1}\nb:\n  <<: *x\n  k: 2\n"),
+        ("a: &x {k: no}\nb:\n  <<: *x\n", {"a/k": "2"}, "a: &x {k: 2}\nb:\n  <<: *x\n  k: no\n"),
+        ("# nothing yet", {"a": "1"}, "# nothing yet\na: 1\n"),
+    ],
+)
+def test_export_keeps_the_rest_of_the_text(text, changes, expected):
+    assert export(text, changes) == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"), [({"b/k": None}, "'b/k'"), ({"a/new": "1"}, "'b/new'"), ({"a/k": None}, r"\*x")]
+)
+def test_change_that_an_anchor_prevents_is_refused(changes, reason):
+    with pytest.raises(FormatError, match=reason):
+        export("a: &x {k: 1}\nb: {<<: *x, own: 1}\n", changes)
+
+
+def test_value_in_another_spelling_keeps_its_type_and_is_reported():
+    values = {b"a": b"[1,2]", b"b": b"False", b"c": b"{}", b"c/d": b"1"}
+    result = formats.write_tree(values, "yaml", b"", existing=b"a: [1]\nb: True\nc: {}\n")
+    assert yaml.safe_load(result.data) == {"a": [1, 2], "b": False, "c": {"d": 1}}
+    assert result.respelled_keys == [b"a", b"b", b"c"]
+
+
+def test_env_file_is_expanded_as_by_python_dotenv():
+    rng = random.Random(0)
+    text = "V0=secret\nEMPTY=\n"
+    for number in range(1, 60):
+        earlier = f"V{rng.randrange(number)}"
+        parts = ["pg://u:", f"${{{earlier}}}", f"${earlier}", "${EMPTY:-x}", "${V99:-default}", "$", " # c", "\\n"]
+        quote = rng.choice(["", "'", '"'])
+        text += f"V{number}={quote}{''.join(rng.sample(parts, 3))}{quote}\n"
+    assert read(text, "env") == dotenv_values(stream=io.StringIO(text))
+    assert "V99" in formats.read_layer(text.encode(), "env", b"").warnings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.needs("helm")
+def test_layers_merge_as_in_helm(tmp_path):
+    shapes = [None, 1, "text", [1], [2, 3], {}, {"a": 1}, {"a": 2, "b": 2}, {"a": None, "c": 3}, {"a": {"b": 1}}]
+    pairs = [(first, second) for first in shapes for second in shapes]
+    files = [tmp_path / "base.yaml", tmp_path / "prod.yaml"]
+    for index, file in enumerate(files):
+        file.write_text(yaml.safe_dump({f"k{number}": pair[index] for number, pair in enumerate(pairs)}))
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: values, version: 1.0.0}")
+    (tmp_path / "templates").mkdir()
+    (tmp_path / "templates/values.yaml").write_text("{{ toYaml .Values }}")
+    rendered = subprocess.check_output(["helm", "template", tmp_path, "-f", files[0], "-f", files[1]])
+    merged = formats.merge_layers(formats.read_layer(file.read_bytes(), "yaml", b"") for file in files)
+    assert_agrees({key.decode(): value.decode() for key, value in merged.items()}, yaml.safe_load(rendered))

@@ -3,6 +3,7 @@
 Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any,
 apart from the times in it. A block that begins with a comment such as `# app.yaml` is saved under that name.
 A compaction must use the revision in the table that the previous command printed.
+A command that ends with `&` runs in the background. From then on, `curl` and `tail` are repeated until they match.
 """
 
 import re
@@ -26,7 +27,7 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
 
 _TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
-_FILE_NAME = re.compile(r"# (\w+\.(?:py|yaml))\n")
+_FILE_NAME = re.compile(r"# (\w+\.(?:py|sh|yaml))\n")
 
 GUIDES = [
     page
@@ -43,6 +44,7 @@ class Shell:
         self._directory = directory
         self._cleanup = cleanup
         self._last_output = ""
+        self._has_jobs = False
         self.servers: list[subprocess.Popen] = []
         self._base_port = free_base_port(nodes=9)
         self._env = environment_without_kv_settings()
@@ -76,6 +78,10 @@ class Shell:
             self._env[export[1]] = export[2]
         elif command.startswith("kv-server"):
             self._start(command.replace('"$PWD', str(self._directory)).replace('"', ""))
+        elif command.endswith(" &"):
+            self._start_job(command.removesuffix(" &"))
+        elif self._has_jobs and command.startswith(("curl", "tail")):
+            block_until(lambda: self._try(command) == expected)
         elif command == "kv-cluster up":
             self._start(f"{command} --base-port {self._base_port}")
             # The command prints the value for KV_ENDPOINTS once the cluster is ready.
@@ -98,6 +104,17 @@ class Shell:
     def port(self, node_id: int) -> int:
         """Return a node's client port. The ports of consecutive nodes are 10 apart."""
         return self._base_port + 10 * (node_id - 1)
+
+    def _try(self, command: str) -> str:
+        return subprocess.run(
+            command, shell=True, text=True, capture_output=True, check=False, timeout=WAIT_S, cwd=self._directory
+        ).stdout
+
+    def _start_job(self, command: str) -> None:
+        job = subprocess.Popen(f"exec {command}", shell=True, cwd=self._directory, env=self._env)
+        self._has_jobs = True
+        self._cleanup.callback(job.wait, timeout=WAIT_S)
+        self._cleanup.callback(job.terminate)
 
     def _start(self, command: str) -> None:
         with (self._directory / "servers.out").open("a") as output:

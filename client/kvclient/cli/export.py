@@ -1,5 +1,6 @@
 """`kv-client export` and `kv-client import`: copy keys to and from files."""
 
+import sys
 import threading
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
@@ -162,6 +163,8 @@ def _report_no_keys(prefix: bytes, file: str) -> None:
 @click.option("--prune", is_flag=True, help="Delete the keys under FOLDER that FILE lacks. Asks first.")
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
+@click.option("--exit-code", is_flag=True, help="With --dry-run, exit with 1 if anything would change.")
+@plans.SHOW_VALUES_OPTION
 @plans.IN_STEPS_OPTION
 @ALL_OPTION
 @click.pass_obj
@@ -175,6 +178,8 @@ def import_(
     prune: bool,
     yes: bool,
     dry_run: bool,
+    exit_code: bool,
+    show_values: bool,
     in_steps: bool,
     allows_all: bool,
 ) -> None:
@@ -192,7 +197,7 @@ def import_(
 
     \b
     Examples:
-      kv-client import app.yaml --prefix app/ --prune --dry-run
+      kv-client import app.yaml --prefix app/ --prune --dry-run --exit-code
       kv-client import base.yaml prod.yaml --prefix app/ --prune --yes
       kv-client import .env --prefix app/
       kv-client --endpoints old:2379 export user/ |
@@ -200,6 +205,8 @@ def import_(
     """
     if not all(paths):
         raise click.UsageError("FILE is empty; for standard input, leave it out")
+    if exit_code and not dry_run:
+        raise click.UsageError("--exit-code needs --dry-run")
     if prune and prefix is None:
         raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
     if prefix is not None:
@@ -218,13 +225,19 @@ def import_(
     else:
         values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
     if streamed_lines:
-        _import_stream(settings, sources[0].file, streamed_lines, dry_run=dry_run)
+        tally = _import_stream(settings, sources[0].file, streamed_lines, dry_run=dry_run, show_values=show_values)
     elif values:
-        _import_at_once(settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, in_steps=in_steps)
+        tally = _import_at_once(
+            settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, show_values=show_values, in_steps=in_steps
+        )
     elif prune:
         fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
     else:
         print_error(f"{name} has no keys, so nothing was written")
+        return
+    tally.report(settings)
+    if exit_code and tally.count:
+        sys.exit(ExitCode.NEGATIVE_RESULT)
 
 
 class _Source(NamedTuple):
@@ -271,8 +284,9 @@ def _import_at_once(
     prune: bool,
     yes: bool,
     dry_run: bool,
+    show_values: bool,
     in_steps: bool,
-) -> None:
+) -> "_Tally":
     if not folder and not prune:
         denials.note_keys((key, False) for key in values)
     put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
@@ -281,13 +295,15 @@ def _import_at_once(
     question = f"Import, and delete {plans.count_keys(deleted)}?" if deleted and not yes else None
     folder = folder or undo.common_folder([item.key for item in plan.differences])
     with undo.reporting_partial_change(settings, folder, prefix=True):
-        plan = plans.show_and_commit(plan, put, question=question, dry_run=dry_run, output=settings.output)
+        plan = plans.show_and_commit(
+            plan, put, question=question, dry_run=dry_run, output=settings.output, show_values=show_values
+        )
     tally = _Tally(folder)
     tally.add(plan)
-    tally.report(settings)
+    return tally
 
 
-def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool) -> None:
+def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool, show_values: bool) -> "_Tally":
     """Import `count` JSON Lines with one plan for each step, so that the memory does not grow with their number."""
     client = settings.connect()
     tally = _Tally()
@@ -302,9 +318,9 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
                 tally.cover([key for key, _ in step])
                 plan = client.put_many(dict(step), dry_run=dry_run, atomic=False)
                 if settings.output == "json":
-                    render.print_json(plans.plan_json(plan))
+                    render.print_json(plans.plan_json(plan, show_values=show_values))
                 elif dry_run:
-                    plans.print_differences(plan.differences)
+                    plans.print_plan(plan, show_values=show_values)
                 tally.add(plan)
                 left_out.add(*plan.leased_keys)
                 progress.advance(task, len(step))
@@ -315,7 +331,7 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
                 raise
             text = f"{error}; stopped after changing at least {plans.count_keys(tally.count)}, so import again"
             fail(ExitCode.UNKNOWN_OUTCOME, f"{text}, or to undo: {tally.undo_command(settings)}")
-    tally.report(settings)
+    return tally
 
 
 @dataclass(slots=True)

@@ -126,6 +126,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 )
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
+@plans.SHOW_VALUES_OPTION
 @plans.IN_STEPS_OPTION
 @ALL_OPTION
 @click.pass_obj
@@ -138,6 +139,7 @@ def rollback(
     changes: list[int] | None,
     yes: bool,
     dry_run: bool,
+    show_values: bool,
     in_steps: bool,
     allows_all: bool,
 ) -> None:
@@ -171,7 +173,9 @@ def rollback(
     question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))}{target}?"
     commit = partial(roll_back, plan.to)
     with undo.reporting_partial_change(settings, key, prefix=prefix):
-        plan = plans.show_and_commit(plan, commit, question=question, dry_run=dry_run, output=settings.output)
+        plan = plans.show_and_commit(
+            plan, commit, question=question, dry_run=dry_run, output=settings.output, show_values=show_values
+        )
     if settings.output == "json":
         return
     if plan.revisions:

@@ -21,6 +21,12 @@ YES_OPTION: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask f
 DRY_RUN_OPTION: Final = click.option(
     "--dry-run", is_flag=True, help="Only show the changes. Needs no permission to write."
 )
+SHOW_VALUES_OPTION: Final = click.option(
+    "--show-values",
+    is_flag=True,
+    callback=lambda _context, _option, is_given: is_given or (sys.stdout is not None and sys.stdout.isatty()),
+    help="Show values, which may be secret, even if the output is not a terminal.",
+)
 IN_STEPS_OPTION: Final = click.option(
     "--in-steps", is_flag=True, help="If the changes do not fit in one transaction, write them in several."
 )
@@ -48,11 +54,17 @@ class TemporaryKeys:
 
 
 def show_and_commit(
-    plan: Plan, commit: Callable[..., Plan], *, question: str | None, dry_run: bool, output: str | None
+    plan: Plan,
+    commit: Callable[..., Plan],
+    *,
+    question: str | None,
+    dry_run: bool,
+    output: str | None,
+    show_values: bool,
 ) -> Plan:
     """Show the result of a dry run, ask any `question`, and call `commit(unchanged_since=...)`. Return the outcome."""
     if plan.differences and output != "json":
-        print_differences(plan.differences)
+        print_plan(plan, show_values=show_values)
         click.echo(_summarize(plan))
     with TemporaryKeys() as left_out:
         left_out.add(*plan.leased_keys)
@@ -63,7 +75,7 @@ def show_and_commit(
             fail(ExitCode.NEGATIVE_RESULT, "nothing was written; answer y, or pass --yes")
         plan = commit(unchanged_since=plan.base_revision)
     if output == "json":
-        render.print_json(plan_json(plan))
+        render.print_json(plan_json(plan, show_values=show_values))
     return plan
 
 
@@ -72,28 +84,48 @@ def count_keys(count: int) -> str:
     return "1 key" if count == 1 else f"{count} keys"
 
 
-def plan_json(plan: Plan) -> dict[str, Any]:
+def plan_json(plan: Plan, *, show_values: bool) -> dict[str, Any]:
     """Convert a plan to JSON."""
     return {
         "to": plan.to,
         "base_revision": plan.base_revision,
         "revision": plan.revision,
         "revisions": plan.revisions,
-        "differences": differences_json(plan.differences),
+        "differences": differences_json(plan.differences, show_values=show_values),
         **render.text_list_fields("leased_keys", plan.leased_keys),
     }
 
 
-def differences_json(differences: Iterable[Difference]) -> list[dict[str, Any]]:
+def differences_json(differences: Iterable[Difference], *, show_values: bool = True) -> list[dict[str, Any]]:
     """Convert differences to JSON."""
+    hidden_fields = () if show_values else ("value", "value_base64")
+
+    def convert(kv: KeyValue) -> dict[str, Any]:
+        return {name: field for name, field in render.kv_json(kv).items() if name not in hidden_fields}
+
     return [
         {
             **render.text_field("key", item.key),
-            "old": item.old and render.kv_json(item.old),
-            "new": item.new and render.kv_json(item.new),
+            "old": item.old and convert(item.old),
+            "new": item.new and convert(item.new),
         }
         for item in differences
     ]
+
+
+def print_plan(plan: Plan, *, show_values: bool) -> None:
+    """Print a diff, or else only what happens to each key."""
+    if show_values:
+        print_differences(plan.differences)
+        return
+    for item in plan.differences:
+        click.echo(f"{_action(item)} {to_printable(item.key)}")
+
+
+def _action(item: Difference) -> str:
+    if item.old is None:
+        return "add"
+    return "delete" if item.new is None else "change"
 
 
 def print_differences(differences: Iterable[Difference]) -> None:

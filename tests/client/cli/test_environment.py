@@ -1,10 +1,15 @@
 """`kv-client exec`."""
 
+import io
 import os
 
 import pytest
+import yaml
+from dotenv import dotenv_values
 from kvclient import Client
 from kvclient.cli.common import ExitCode
+from pydantic import BaseModel
+from pydantic_settings import BaseSettings
 
 
 @pytest.fixture
@@ -38,6 +43,7 @@ def test_empty_folder_or_colliding_names_run_nothing(cli, variables):
     arguments = ("exec", "--prefix", "a/", "--prefix", "b/", "--", "true")
     assert cli(*arguments).code == ExitCode.NEGATIVE_RESULT
     cli.ok("put", "b/db.host", "2")
+    cli.ok("put", "b/db/host", "3")
     assert cli(*arguments).code == ExitCode.FAILED
     assert not variables
 
@@ -54,3 +60,35 @@ def test_folders_are_read_at_one_revision(cli, variables, monkeypatch):
     monkeypatch.setattr(Client, "scan", scan_and_write)
     cli.ok("exec", "--prefix", "a/", "--prefix", "b/", "--", "true")
     assert variables == {"X": "old", "Y": "old"}
+
+
+def test_later_folder_wins(cli, variables):
+    cli.ok("import", "--format", "yaml", stdin=b"{base: {db: {host: a, port: 1}}, prod: {db.host: b}}")
+    cli.ok("exec", "--prefix", "base/", "--prefix", "prod/", "--", "true")
+    assert variables == {"DB_HOST": "b", "DB_PORT": "1"}
+
+
+def test_env_file_gives_what_python_dotenv_reads(cli, variables):
+    text = "PW=x\nURL=pg://u:${PW}@db\nTF_VAR_region=eu\nurl=other\ndiscovery.type=single\nLD_SDK_KEY=k\nA__B=\n"
+    cli.ok("import", "--format", "env", "--prefix", "app/", stdin=text.encode())
+    cli.ok("put", "app/PATH=/tmp:", "x")
+    assert "app/PATH=" in cli("exec", "--prefix", "app/", "--keep-names", "--", "true").err
+    assert variables == dotenv_values(stream=io.StringIO(text))
+
+
+def test_pydantic_settings_reads_what_the_file_says(cli, variables, monkeypatch):
+    class Database(BaseModel):
+        pool_size: int
+        password: str | None = None
+        uses_tls: bool
+        extras: list[object]
+
+    class Settings(BaseSettings, env_nested_delimiter="__"):
+        main_db: Database
+
+    text = b"main_db: {pool_size: 0x10, password: null, uses_tls: False, extras: [True, 0.00001, Null, 'null']}"
+    cli.ok("import", "--format", "yaml", "--prefix", "app/", stdin=text)
+    cli.ok("exec", "--prefix", "app/", "--separator", "__", "--", "true")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert Settings().model_dump() == yaml.safe_load(text)

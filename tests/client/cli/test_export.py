@@ -1,5 +1,6 @@
 """`kv-client import` and `export`, against kvstore and etcd."""
 
+import errno
 import json
 import os
 import shlex
@@ -151,7 +152,7 @@ def test_file_is_previewed_pruned_on_request_exported_and_undone(cli, client, pr
     Path("app.yaml").write_text("same: 1\ndb: {host: new, port: 010}\n")
     command = ("import", "app.yaml", f"--prefix={prefix}", "--prune")
 
-    assert b"-old\n+new\n" in cli(*command, "--dry-run").out
+    assert b"-old\n+new\n" in cli(*command, "--dry-run", "--show-values").out
     assert len(json.loads(cli(*command, "--dry-run", "-o", "json").out)["differences"]) == 3
     assert [cli(*command).code, cli(*command, stdin=b"n\n").code, cli(*command, "-o", "json").code] == [1, 1, 2]
     assert revision(client) == 3
@@ -177,6 +178,77 @@ def test_profile_is_laid_over_the_first_document(cli, client):
     assert contents(client) == {"name": "vets", "port": "8083"}
 
 
+def test_later_file_wins_in_one_revision(cli, client):
+    Path("base.yaml").write_text("db: {host: a, port: 1, password: x}\ncache: {size: 1}\n")
+    Path("prod.json").write_text('{"db/host": "b", "db": {"password": null}, "cache": false}')
+    cli.ok("import", "base.yaml", "prod.json", "--prefix", "app/")
+    assert contents(client) == {"app/db/host": "b", "app/db/port": "1", "app/cache": "false"}
+    assert revision(client) == 2
+
+
+@pytest.mark.slow
+def test_values_are_shown_only_on_a_terminal_or_on_request(cli, client):
+    client.put_many({"app/changed": "secret-1", "app/pruned": "secret-2"})
+    Path("app.yaml").write_text("{changed: secret-3, added: secret-4}")
+    Path("app.jsonl").write_bytes(formats.encode_line(b"app/changed", b"secret-5"))
+    for command in ("import app.jsonl", "import app.yaml --prune", "rollback"):
+        arguments = [*command.split(), "--prefix", "app/", "--yes"]
+        for output in ([], ["-o", "json"]):
+            assert b"secret" in cli.ok(*arguments, *output, "--dry-run", "--show-values")
+            names = cli.ok(*arguments, *output, "--dry-run")
+            assert b"app/changed" in names
+            assert b"secret" not in names
+        assert b"secret" not in cli.ok(*arguments)
+    screen, terminal = os.openpty()
+    with open(screen, "rb") as shown, open(terminal, "wb"):
+        cli.run_process("import", "app.yaml", "--dry-run", stdout=terminal)
+        assert b"secret" in shown.read1()
+
+
+@pytest.mark.parametrize("file", ["app.yaml", "app.jsonl"])
+def test_exit_code_tells_of_drift(cli, client, file):
+    client.put("app/a", "1")
+    cli.ok("export", "app/", file)
+    check = ("import", file, "--prefix", "app/", "--dry-run", "--exit-code")
+    client.put("app/extra", "1")
+    assert [cli(*check).code, cli(*check, "--prune").code] == [0, 1]
+    client.put("app/a", "2")
+    assert [cli(*check).code, cli(*check, "-o", "json").code] == [1, 1]
+
+
+def test_export_touches_only_what_differs(cli, client):
+    file = Path("app.yaml")
+    text = "port: 0\n---\nport: 1 # why\ndebug: False\nlevel: info\n"
+    file.write_text(text)
+    file.chmod(0o640)
+    os.utime(file, (0, 0))
+    cli.ok("import", "app.yaml", "--prefix", "app/", "--document", "2")
+    cli.ok("export", "app/", "app.yaml", "--document", "2")
+    assert "--document" in cli("export", "app/", "app.yaml").err
+    assert file.stat().st_mtime == 0
+    client.put("app/port", "2")
+    client.put("app/level", "debug", ttl=600)
+    assert cli("export", "app/", "app.yaml", "--document", "2").code == 0
+    assert file.read_text() == text.replace("1", "2")
+    assert file.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize("is_directory_writable", [True, False])
+def test_export_overwrites_a_mounted_file(cli, client, monkeypatch, is_directory_writable):
+    def refuse(*_paths):
+        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+
+    Path("app.yaml").write_text("a: old\n")
+    for value in ("much longer", "x"):
+        client.put("app/a", value)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "replace", refuse)
+            patch.setattr(os, "access", lambda path, _mode: is_directory_writable or not os.path.isdir(path))
+            cli.ok("export", "app/", "app.yaml")
+        assert Path("app.yaml").read_text() == f"a: {value}\n"
+        assert os.listdir() == ["app.yaml"]
+
+
 def test_change_during_the_question_is_not_overwritten(cli, client, monkeypatch):
     client.put("app/stale", "1")
     monkeypatch.setattr(plans, "_confirm", lambda _question: client.put("app/theirs", "1"))
@@ -198,6 +270,10 @@ def test_slips_change_no_key_and_no_file(cli, client):
         "import . --prefix app/",
         "import app.yaml --document 2",
         "import late.jsonl",
+        "import app.yaml late.jsonl",
+        "import app.yaml missing.yaml",
+        "import app.yaml --exit-code",
+        "export app/ late.jsonl --format json",
         *(f"import --format {name} --prefix app/ --prune --yes" for name in formats.READABLE),
         "export typo/ app.yaml",
         "export binary/ app.yaml",

@@ -199,6 +199,7 @@ def test_value_in_another_spelling_keeps_its_type_and_is_reported():
     result = formats.write_tree(values, "yaml", b"", existing=b"a: [1]\nb: True\nc: {}\n")
     assert yaml.safe_load(result.data) == {"a": [1, 2], "b": False, "c": {"d": 1}}
     assert result.respelled_keys == [b"a", b"b", b"c"]
+    assert write_tree(values, "yaml", b"", result.data) == result.data
 
 
 def test_env_file_is_expanded_as_by_python_dotenv():

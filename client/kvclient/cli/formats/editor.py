@@ -185,6 +185,8 @@ class Editor:
         return self._indent(parent, to_yaml(alone, quote_lines=self.quote_lines))
 
     def _write_json(self, parent: Array | Table, value: Node) -> str:
+        if isinstance(value, Scalar):
+            return to_json(value)
         first_indentation = re.search(r"\n([ \t]+)", self.text)
         if first_indentation and self._has_line_per_entry(parent):
             return self._indent(parent, to_json(value, first_indentation[1]))

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from difflib import SequenceMatcher
 from enum import Enum, auto
+from functools import cached_property
 from itertools import zip_longest
 from typing import Final, NamedTuple, TypeAlias
 
@@ -77,13 +78,18 @@ class Array:
     is_block: bool = field(default=False, compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Table:
     """A mapping. `entries` includes what `<<` merges into it, whereas `written` has the `<<` itself."""
 
     entries: dict[str, Entry]
     written: list[Entry] = field(default_factory=list, compare=False)
     is_block: bool = field(default=False, compare=False)
+
+    @cached_property
+    def name_prefixes(self) -> set[str]:
+        """What precedes the first slash, for each written name that has one."""
+        return {entry.name.partition("/")[0] for entry in self.written if "/" in entry.name}
 
 
 Node: TypeAlias = Scalar | Array | Table

@@ -76,6 +76,8 @@ def _add(table: Table, path: str, value: Node) -> None:
         table = child
         path = path.removeprefix(f"{name}/")
     displaced = table.entries.get(path, Entry(path, NULL))
+    if value is _EMPTY_VALUE and isinstance(displaced.value, Table):
+        return  # the mapping is there already
     table.entries[path] = replace(displaced, value=value)
     if isinstance(displaced.value, Table):  # beside a key `a`, `a/b` keeps its slash
         for name, entry in displaced.value.entries.items():
@@ -93,12 +95,10 @@ def _choose_parent(table: Table, path: str) -> str | None:
             value = table.entries[name].value
             is_folder = value == NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
             return name if is_folder else None
-    for sibling in table.written:
-        first, slash, _ = sibling.name.partition("/")
-        are_both_domains = "." in first and "." in parents[0]  # as in Kubernetes's labels
-        if slash and (first == parents[0] or are_both_domains):
-            return None
-    return parents[0]
+    # Beside a label such as example.org/tier, another label keeps its slash too.
+    name = parents[0]
+    is_label = "." in name and any("." in prefix for prefix in table.name_prefixes)
+    return None if is_label or name in table.name_prefixes else name
 
 
 def _keep_type(old: Node, text: str) -> Node:

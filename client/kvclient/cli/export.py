@@ -56,7 +56,7 @@ def export(
     In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
     is impossible, or FILE is malformed, it is left as it is and the exit code is 3.
 
-    YAML and JSON hold text, nested at each "/" and without PREFIX, which is a folder: app means app/. JSON Lines holds
+    PREFIX is a folder: app means app/. YAML and JSON hold text, nested at each "/" and without PREFIX. JSON Lines holds
     any amount of any data, with one whole key per line, such as {"key": "user/1", "value": "Ada"}. What is not valid
     UTF-8 is written as "key_base64" or "value_base64".
 

@@ -179,6 +179,7 @@ def test_list_item_that_parsers_disagree_on_is_reported(written):
         ("a: &x 1\nb: *x\n", {"a": "2"}, "a: &x 2\nb: 1\n"),
         ("a: &x {k: 1}\nb:\n  <<: *x\n", {"b/k": "2"}, "a: &x {k: 1}\nb:\n  <<: *x\n  k: 2\n"),
         ("a: &x {k: no}\nb:\n  <<: *x\n", {"a/k": "2"}, "a: &x {k: 2}\nb:\n  <<: *x\n  k: no\n"),
+        ("{a: 16, b: 0.25, c: 1}", {"a": "1.10", "b": "0.50", "c": "1.5"}, "{a: '1.10', b: 0.50, c: 1.5}"),
         ("# nothing yet", {"a": "1"}, "# nothing yet\na: 1\n"),
     ],
 )

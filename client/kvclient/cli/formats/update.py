@@ -112,7 +112,7 @@ def _keep_type(old: Node, text: str) -> Node:
             return _keep_item_types(old, _parse_list(text) or _guess_type(text))
         case Scalar(kind=Kind.STRING):
             return replace(old, text=text)
-        case Scalar(kind=Kind.NUMBER) if JSON_NUMBER.fullmatch(text):
+        case Scalar(kind=Kind.NUMBER) if _is_number_like(old, text):
             return Scalar(text, Kind.NUMBER)
         case Scalar(kind=Kind.BOOLEAN) if text.lower() in ("true", "false"):
             return Scalar(text.lower(), Kind.BOOLEAN)
@@ -120,6 +120,11 @@ def _keep_type(old: Node, text: str) -> Node:
             return Scalar(text, Kind.AMBIGUOUS)
         case _:
             return _guess_type(text)
+
+
+def _is_number_like(old: Scalar, text: str) -> bool:
+    """Return whether both are integers or both are floats. After `tag: 16`, 1.10 is more likely a version."""
+    return JSON_NUMBER.fullmatch(text) is not None and text.lstrip("-").isdigit() == old.text.lstrip("-").isdigit()
 
 
 def _is_ambiguous_like(old: Scalar, text: str) -> bool:

@@ -11,7 +11,6 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
-from kvstore.api.request import Request
 from kvstore.callers import UNMETERED, Account
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES, ANONYMOUS
 
@@ -127,8 +126,8 @@ A response is a message, its encoding, or a list of the parts of its encoding. A
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
 
-GroupHandler = Callable[[Sequence[Request[Any]], Context], Coroutine[Any, Any, None]]
-"""Answers requests that have equal contexts. A raised `ApiError` applies to those that are unanswered."""
+GroupHandler = Callable[[Sequence[Any], Context], Coroutine[Any, Any, None]]
+"""Answers each `kvstore.api.request.Request` of a group. A raised `ApiError` applies to the unanswered ones."""
 
 
 class Authenticator(Protocol):

@@ -12,17 +12,15 @@ later steps require:
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
 from kvstore.state.footprint import Footprint
-
-if TYPE_CHECKING:
-    from kvstore.api.method import Context
 
 _ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 
@@ -31,7 +29,7 @@ MessageT_co = TypeVar("MessageT_co", bound=Message, covariant=True)
 Outcome = Message | bytes | list[bytes] | ApiError
 """A response, its encoding, the encoded parts of a large range, or an error."""
 
-RemainingSteps = Callable[["Context"], Awaitable[None]]
+RemainingSteps = Callable[[Context], Awaitable[None]]
 """Takes one request through the rest of the pipeline."""
 
 
@@ -161,7 +159,7 @@ class MeasuredWrite(Generic[RequestT]):
 class DirectRequest(Request[MessageT_co]):
     """A request that keeps its outcome for a handler to return. `AuthInterceptor` audits a denial that is raised."""
 
-    def __init__(self, message: MessageT_co, context: "Context") -> None:
+    def __init__(self, message: MessageT_co, context: Context) -> None:
         self.message = message
         self.size_bytes = message.ByteSize()
         self._context = context

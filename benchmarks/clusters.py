@@ -168,7 +168,13 @@ class Cluster(LocalCluster):
 
     def _connect(self, node_ids: Iterable[int], timeout_s: float = _START_TIMEOUT_S) -> Client:
         # `exactly_once=False` turns off the session stream, which only kvstore supports.
-        return Client(map(self.endpoint, node_ids), timeout=timeout_s, exactly_once=False, **self.client_options)
+        return Client(
+            map(self.endpoint, node_ids),
+            timeout=timeout_s,
+            shuffle_endpoints=False,
+            exactly_once=False,
+            **self.client_options,
+        )
 
     def _port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
@@ -270,7 +276,7 @@ class EtcdCluster(Cluster):
         if settings.get("replace"):
             self._remove_member(node_id)
             del self._membership[node_id]
-        with Client(self.endpoints_leader_first(), exactly_once=False) as client:
+        with Client(self.endpoints_leader_first(), shuffle_endpoints=False, exactly_once=False) as client:
             wait_until(try_add, f"etcd to add node {node_id}")
         super()._prepare_joiner(node_id, settings)
 

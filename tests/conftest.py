@@ -68,6 +68,14 @@ def virtual_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "VirtualC
     return VirtualCluster(tmp_path / "cluster", **marker.kwargs if marker else {})
 
 
+@pytest.fixture(autouse=True)
+def ordered_endpoints() -> Iterator[None]:
+    """Let clients try their endpoints in the given order, so that tests can aim faults. Override this to shuffle."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvclient._connection.context.ClientContext.shuffled", lambda _context, choices: choices)
+        yield
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fail-on-skip", action="store_true", help="fail the run if any test is skipped")
     parser.addoption("--soak-minutes", type=float, default=5, help="duration of the long run in tests/soak")

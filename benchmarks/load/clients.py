@@ -15,7 +15,7 @@ _TIMEOUT_S: Final = 5
 def _connect_async_kvclient(endpoints: Sequence[str]) -> Any:
     from kvclient import AsyncClient
 
-    return AsyncClient(endpoints)
+    return AsyncClient(endpoints, shuffle_endpoints=False)
 
 
 def _connect_aetcd(endpoints: Sequence[str]) -> Any:

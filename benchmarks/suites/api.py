@@ -111,7 +111,7 @@ def _measure_compaction(harness: Harness) -> Json:
     generator = harness.start_load_generator(cluster)
     harness.write_keys(cluster, keys, times=_REVISIONS_PER_KEY)
     workload = harness.settings.client_library_workload("put", in_flight=4, keys=keys)
-    client = harness.enter_context(Client(cluster.endpoints_leader_first()))
+    client = harness.enter_context(Client(cluster.endpoints_leader_first(), shuffle_endpoints=False))
     before = generator.run(workload)
     # This call does not wait for the old revisions to be deleted, which the nodes do in the background.
     client.maintenance.compact(client.status()[0].revision)

@@ -92,7 +92,7 @@ async def _write_until_disaster(cluster: Cluster, seconds: float, value: bytes) 
         await client.put(f"key-{number:09}", value)
         acknowledged_at.append(time.monotonic())
 
-    async with AsyncClient(cluster.endpoints_leader_first()) as client:
+    async with AsyncClient(cluster.endpoints_leader_first(), shuffle_endpoints=False) as client:
         await client.get("missing")  # connects
         start = time.monotonic()
         puts: list[asyncio.Task[None]] = []

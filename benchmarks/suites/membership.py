@@ -72,7 +72,10 @@ def _put_during(change: Callable[[], object], cluster: Cluster, settings: Settin
     with ExitStack() as stack, ThreadPoolExecutor(max_workers=round(_PUT_TIMEOUT_S / _PUT_INTERVAL_S)) as pool:
         orders = [endpoints[first:] + endpoints[:first] for first in range(len(endpoints))]
         # With `exactly_once=False`, the client sends plain unary RPCs to kvstore, as it does to etcd.
-        clients = [stack.enter_context(Client(order, timeout=_PUT_TIMEOUT_S, exactly_once=False)) for order in orders]
+        clients = [
+            stack.enter_context(Client(order, shuffle_endpoints=False, timeout=_PUT_TIMEOUT_S, exactly_once=False))
+            for order in orders
+        ]
         started_at = max(map(put, clients))
         changing, puts, next_client = pool.submit(change_and_wait), [], itertools.cycle(clients)
         while not changing.done():

@@ -24,9 +24,10 @@ from kvclient._connection.session.pipeline import StreamUnsupported
 from kvclient.api.auth import AsyncAuth
 from kvclient.api.cluster import AsyncCluster
 from kvclient.api.history import Change, Diff, History, Moment, parse_moment, to_revision
-from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, keep_alive_call, list_call, time_to_live_call
+from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, list_call, time_to_live_call
 from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.plan import KeyReader, Plan, decode_plan, put_many
+from kvclient.api.renewal import keep_alive_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
@@ -108,6 +109,7 @@ class AsyncClient(Generic[V]):
         values: Codec[V] | Literal["bytes"] | None = None,
         exactly_once: bool = True,
         refresh_members: Duration | None = None,
+        shuffle_endpoints: bool = True,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
         key: str | PathLike[str] | None = None,
@@ -138,6 +140,7 @@ class AsyncClient(Generic[V]):
         values: Codec[V] | str | None = None,
         exactly_once: bool = True,
         refresh_members: Duration | None = None,
+        shuffle_endpoints: bool = True,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
         key: str | PathLike[str] | None = None,
@@ -156,7 +159,11 @@ class AsyncClient(Generic[V]):
             password=options.get("password"),
         )
         self._context = ClientContext(
-            endpoints, timeout_s=options.get("timeout"), refresh_interval_s=refresh_members, credentials=credentials
+            endpoints,
+            timeout_s=options.get("timeout"),
+            refresh_interval_s=refresh_members,
+            credentials=credentials,
+            shuffles_endpoints=shuffle_endpoints,
         )
         self._values = check_codec(values)
         self.prefix = b""
@@ -194,7 +201,8 @@ class AsyncClient(Generic[V]):
 
         Args:
             url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
-                `timeout`, `exactly_once`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+                `timeout`, `exactly_once`, `refresh_members`, `shuffle_endpoints`, `ca_cert`, `cert`, `key` and
+                `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
         Raises:

@@ -18,6 +18,7 @@ class ClientOptions(TypedDict, total=False):
     timeout: Duration | None
     exactly_once: bool  # whether to retry writes in a session, a kvstore extension
     refresh_members: Duration | None  # seconds between updates of the endpoints from the member list
+    shuffle_endpoints: bool  # False tries the endpoints in the given order
     ca_cert: str | os.PathLike[str] | None
     cert: str | os.PathLike[str] | None
     key: str | os.PathLike[str] | None
@@ -48,6 +49,7 @@ _QUERY_PARAMETERS: Final[_Sources] = {
     "timeout": ("timeout", float),
     "exactly_once": ("exactly_once", _parse_bool),
     "refresh_members": ("refresh_members", float),
+    "shuffle_endpoints": ("shuffle_endpoints", _parse_bool),
     "ca_cert": ("ca_cert", str),
     "cert": ("cert", str),
     "key": ("key", str),

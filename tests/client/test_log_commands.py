@@ -6,6 +6,7 @@ import pytest
 from kvclient import AsyncClient, Compare, InvalidArgument, Put, UnknownOutcome
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import Failure
+from kvclient._connection.unary import UnaryCall
 from kvclient.errors import Code
 from kvclient.types import PutResult
 
@@ -82,25 +83,25 @@ async def test_grants_show_in_neither_the_results_nor_the_limit_of_a_transaction
 
 
 async def test_lock_keeps_its_lease_if_each_unary_request_arrives_twice(virtual_cluster, monkeypatch):
-    send = ConnectionManager._send
+    send = UnaryCall._attempt
 
     async def send_twice(*arguments, **options):
         await send(*arguments, **options)
         return await send(*arguments, **options)
 
-    monkeypatch.setattr(ConnectionManager, "_send", send_twice)
+    monkeypatch.setattr(UnaryCall, "_attempt", send_twice)
     async with AsyncClient(virtual_cluster.endpoints, exactly_once=False) as client, client.lock("door") as lock:
         assert (await client.get(lock.key)).mod_revision == lock.fencing_token
 
 
 async def test_unary_write_with_a_ttl_keeps_its_lease_if_the_response_is_lost(virtual_cluster, monkeypatch):
-    send = ConnectionManager._send
+    send = UnaryCall._attempt
 
-    async def lose_the_response(connections, call, endpoint, timeout_s, **options):
-        response = await send(connections, call, endpoint, timeout_s, **options)
-        return Failure(Code.UNAVAILABLE, "reset", endpoint) if call.method.endswith("/Txn") else response
+    async def lose_the_response(unary, endpoint):
+        response = await send(unary, endpoint)
+        return Failure(Code.UNAVAILABLE, "reset", endpoint) if unary._call.method.endswith("/Txn") else response
 
-    monkeypatch.setattr(ConnectionManager, "_send", lose_the_response)
+    monkeypatch.setattr(UnaryCall, "_attempt", lose_the_response)
     async with AsyncClient(virtual_cluster.endpoints, exactly_once=False) as client:
         with pytest.raises(UnknownOutcome):
             await client.put("k", "v", ttl=TTL_S)

@@ -17,7 +17,7 @@ import grpc
 import pytest
 from kvclient import AsyncClient, Client, ClusterChanged, Compacted, UnknownOutcome
 from kvclient._connection.session.pipeline import STREAM_METHOD
-from kvclient.api import lease
+from kvclient.api import keep_alive
 from kvclient.cli.common import ExitCode
 from kvclient.errors import ClusterChangedLeaseLost
 from kvproto.session_pb2 import ClientBatch, Open
@@ -152,7 +152,7 @@ def test_restore_fails_watches_and_increases_fencing_tokens(cluster: LocalCluste
 @pytest.mark.slow
 def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leases are in the backup. Each holder has its own client, so each must detect the new cluster id itself."""
-    monkeypatch.setattr(lease, "RENEWALS_PER_TTL", TTL_S * 4)  # renew four times per second
+    monkeypatch.setattr(keep_alive, "RENEWALS_PER_TTL", TTL_S * 4)  # renew four times per second
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         clients = [stack.enter_context(connect(single_node)) for _ in range(5)]
         leadership = clients[0].election("election", TTL_S).campaign("me")

@@ -5,7 +5,9 @@ A seed of the model does not fix the order of I/O, so each bug names a scripted 
 
 from typing import Final
 
-from kvclient.api.lease import AsyncLeaseHolder, KeepAlive
+from kvclient.api.keep_alive import KeepAlive
+from kvclient.api.lease import AsyncLeaseHolder
+from kvclient.api.renewal import KeyMonitor, _Renewal
 from kvclient.recipes.group import AsyncGroupMember
 from kvclient.recipes.locks import AsyncLeadership, AsyncLock, _is_contender
 from kvclient.recipes.semaphore import _Permit
@@ -15,6 +17,7 @@ from tests.mutants.mutant import Edit, Mutant
 _HOLDING: Final = "tests/client/recipes/test_holding.py"
 _KEY_IS_GONE: Final = f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone"
 _SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
+_QUIET: Final = "tests/client/test_quiet_clients.py"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
 
 MUTANTS: Final = (
@@ -32,6 +35,16 @@ MUTANTS: Final = (
         "lets a holder follow its lease and not its key",
         Edit(KeepAlive._check_key, "self.lose_key()", "pass"),
         test=f"{_KEY_IS_GONE}[lock-asyncio]",
+    ),
+    Mutant(
+        "lets a holder trust the watch of a node that its renewals have left",
+        Edit(KeyMonitor.after_renewal, "self._restart()", "pass"),
+        test=f"{_QUIET}::test_holder_whose_key_is_watched_learns_of_its_deletion[cut off]",
+    ),
+    Mutant(
+        "lets a holder back off until its lease has run out",
+        Edit(_Renewal._prepare_retry, "self._left_s() / len(self._context.endpoints)", "self._longest_pause_s"),
+        test=f"{_QUIET}::test_backoff_costs_no_lease_if_a_node_returns_at_the_last_moment[10]",
     ),
     Mutant(
         "lets a holder accept a key that was created again",

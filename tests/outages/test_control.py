@@ -25,13 +25,11 @@ def test_leader_stays_if_the_quorum_needs_a_member_behind_a_narrow_link(exactly_
     assert result.puts >= 30  # the link carries 45
 
 
-@pytest.mark.parametrize(("endpoints", "value_bytes"), [((2, 3, 1), 500_000), ((2,), 500_000), ((1, 2, 3), 1_000_000)])
-def test_shell_loops_send_each_value_across_a_narrow_link_once(
-    endpoints: tuple[int, ...], value_bytes: int, tmp_path: Path
-) -> None:
-    """The largest value alone takes longer than a session waits for a silent node."""
+def test_shell_loops_send_each_value_across_a_narrow_link_once(tmp_path: Path) -> None:
+    """The commands go to the leader. One value alone takes longer than a session waits for a silent node."""
+    value_bytes = 1_000_000
     trouble = Trouble(priorities=(1, 0, 1), down=(3,), slow=(2,), bytes_per_s=500_000, value_bytes=value_bytes)
-    loops = replace(trouble, endpoints=endpoints, is_shell_loop=True, exactly_once=True, timeout_s=5)
+    loops = replace(trouble, endpoints=(1, 2, 3), is_shell_loop=True, exactly_once=True, timeout_s=5)
     result, _ = measure(loops, tmp_path)
     assert (result.elections, result.failed_puts) == (0, 0)
     assert result.puts * value_bytes >= 40 * trouble.bytes_per_s  # in 45 s

@@ -43,7 +43,7 @@ class Workload:
     def add_endpoint(self, endpoint: str) -> None:
         """Tell the clients of a new voter, as an operator must before removing the last node that they know."""
         for client in self._clients:
-            client._context.endpoints[:] = dict.fromkeys([*client.endpoints, endpoint])
+            client._context.set_endpoints([*client.endpoints, endpoint])
 
     def loops(self) -> list[Coroutine[Any, Any, None]]:
         node_ids, loops, clients = self._cluster.node_ids, [], []

@@ -101,7 +101,8 @@ class VirtualCluster(ClusterLayout):
     def client(self, *node_ids: int, **options: Any) -> AsyncClient[Any]:
         """Return a client of the given nodes (default: all), which is closed before the cluster stops."""
         endpoints = map(self.endpoint, node_ids or self.node_ids)
-        client = AsyncClient(list(endpoints), **{"timeout": WAIT_S} | self.client_options | options)
+        defaults = {"timeout": WAIT_S, "shuffle_endpoints": False}
+        client = AsyncClient(list(endpoints), **defaults | self.client_options | options)
         self._cleanup.push_async_exit(client)
         return client
 

@@ -21,9 +21,9 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from kvclient._connection import process
+from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
-from kvclient._connection.failover import BACKOFF_MAX_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
 from kvclient._connection.session.pending import PendingCall
@@ -217,7 +217,7 @@ class Bridge:
         self._drain_inbox()
         await self._connections.close()
         if self._tasks:  # give each call time to wake from its retry backoff and report its own outcome
-            await asyncio.wait(self._tasks.values(), timeout=2 * BACKOFF_MAX_S)
+            await asyncio.wait(self._tasks.values(), timeout=2 * CALLER_PATIENCE_S)
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()

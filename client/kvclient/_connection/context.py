@@ -3,6 +3,7 @@
 import random
 import socket
 from collections.abc import Callable, Iterable
+from typing import TypeVar
 
 from kvclient._connection.credentials import Credentials
 from kvclient._connection.endpoints import (
@@ -17,6 +18,8 @@ from kvclient._connection.failover import Failover
 from kvclient._connection.retry import Failure, cluster_change_failure, to_error, validate_timeout
 from kvclient.model.arguments import Duration, to_seconds
 from kvclient.model.results import Member
+
+T = TypeVar("T")
 
 DEFAULT_TIMEOUT_S = 5.0
 
@@ -68,12 +71,14 @@ class ClientContext:
     """A client's settings and the state shared by its calls.
 
     Attributes:
-        endpoints: Never empty. The list is updated in place, so that running calls and watches see the change.
+        endpoints: In the user's order, and never empty. The list is updated in place.
+        shuffles_endpoints: Whether requests take the endpoints, and the addresses of a name, in a random order.
+        preferred_endpoint: Where the next request starts, or empty for the first endpoint in that order.
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
         check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
-        is_transient: Whether the client serves one shell command. It then opens a session only to write, moves to
-            the leader only for a large write, and gives the session up when it closes.
+        is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
+            move to the leader, and gives the session up when it closes.
     """
 
     def __init__(
@@ -83,6 +88,7 @@ class ClientContext:
         timeout_s: Duration | None,
         refresh_interval_s: Duration | None = None,
         credentials: Credentials | None = None,
+        shuffles_endpoints: bool = False,
     ) -> None:
         self.credentials = credentials or Credentials()
         refresh_interval_s = to_seconds(refresh_interval_s)
@@ -99,7 +105,9 @@ class ClientContext:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
         self._advertised: set[str] = set()
         self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
-        self.preferred_endpoint_index = 0  # the endpoint to try first
+        self.shuffles_endpoints = shuffles_endpoints
+        self.preferred_endpoint = ""
+        self._failover_order: list[str] = []  # updated in place, so that running calls and watches see the change
         self.cluster = ClusterIdentity()
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.is_transient = False
@@ -110,7 +118,25 @@ class ClientContext:
         self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
         self.stall_timeout_s = STALL_TIMEOUT_SINGLE_S if is_single else self._failover_timeout_s
-        self.rng = random.Random()  # noqa: S311  # only for backoff jitter
+        self.rng = random.Random()  # noqa: S311  # only for spreading load
+
+    def reseed(self) -> None:
+        """Draw new random choices, or all children of a process would use one node and retry at the same moments."""
+        self.rng.seed()
+        if self.shuffles_endpoints:
+            self._failover_order = []
+            self.preferred_endpoint = ""
+
+    def set_endpoints(self, endpoints: Iterable[str]) -> None:
+        """Replace the endpoints, also for running requests. Those that remain keep their order of failover."""
+        self.endpoints[:] = dict.fromkeys(endpoints)
+        remaining = [endpoint for endpoint in self._failover_order if endpoint in self.endpoints]
+        added = [endpoint for endpoint in self.endpoints if endpoint not in remaining]
+        self._failover_order[:] = remaining + self.shuffled(added)
+
+    def shuffled(self, choices: list[T]) -> list[T]:
+        """Return `choices` in a random order, unless the user wants their order kept."""
+        return self.rng.sample(choices, len(choices)) if self.shuffles_endpoints else choices
 
     def update_endpoints(self, members: Iterable[Member]) -> None:
         """Add the voters' advertised addresses to the endpoints, and drop those that are no longer advertised.
@@ -121,11 +147,9 @@ class ClientContext:
         advertised = self.allowed_addresses(urls)
         if not advertised:
             return
-        preferred = self.endpoints[self.preferred_endpoint_index % len(self.endpoints)]
         departed = self._advertised.difference(advertised)
         self._advertised = set(advertised)
-        self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
-        self.preferred_endpoint_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
+        self.set_endpoints(endpoint for endpoint in self.endpoints + advertised if endpoint not in departed)
 
     def allowed_addresses(self, urls: Iterable[str]) -> list[str]:
         """Return the `host:port` of each advertised URL that the client may connect to.
@@ -158,7 +182,12 @@ class ClientContext:
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
     def new_failover(self) -> Failover:
-        return Failover(self.endpoints, first_index=self.preferred_endpoint_index, rng=self.rng)
+        """Return the failover for a new request, which starts at `preferred_endpoint`."""
+        if not self._failover_order:
+            self.set_endpoints(self.endpoints)
+        failover = Failover(self._failover_order, rng=self.rng)
+        failover.move_to(self.preferred_endpoint)
+        return failover
 
 
 def remaining_s(deadline: float, now: float) -> float:

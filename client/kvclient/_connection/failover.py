@@ -10,6 +10,11 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
+from kvclient._connection.backoff import (
+    BACKOFF_INITIAL_S,
+    CALLER_PATIENCE_S,
+    backoff_delay_s,
+)
 from kvclient._connection.retry import (
     CONNECTION_FAILURES,
     Cause,
@@ -22,8 +27,6 @@ from kvclient._connection.retry import (
 )
 from kvclient.errors import ClusterChangedUnknownOutcome, UnknownOutcome
 
-BACKOFF_INITIAL_S: Final = 0.02
-BACKOFF_MAX_S: Final = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
 WRITE_RETRY_MARGIN_S: Final = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
 
@@ -67,9 +70,9 @@ def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s
 class Failover:
     """The attempts of one request. They take the endpoints in turn, with a backoff once all have failed."""
 
-    def __init__(self, endpoints: Sequence[str], *, first_index: int, rng: Random) -> None:
+    def __init__(self, endpoints: Sequence[str], *, rng: Random) -> None:
         self._endpoints = endpoints
-        self.index = first_index % len(endpoints)
+        self._index = 0
         self._rng = rng
         self._failure_count = 0
         self._most_informative: Failure | None = None
@@ -78,7 +81,7 @@ class Failover:
     @property
     def endpoint(self) -> str:
         """The endpoint to try next."""
-        return self._endpoints[self.index % len(self._endpoints)]  # the list can shrink
+        return self._endpoints[self._index % len(self._endpoints)]  # the list can shrink
 
     @property
     def untried_count(self) -> int:
@@ -88,11 +91,20 @@ class Failover:
     def on_connected(self, endpoint: str) -> None:
         """Prefer `endpoint` and reset the backoff."""
         self._failure_count = 0
-        if endpoint in self._endpoints:
-            self.index = self._endpoints.index(endpoint)
+        self.move_to(endpoint)
 
-    def on_failure(self, failure: Failure, request: Request, *, left_s: float = math.inf) -> float:
-        """Return the seconds to wait before trying `endpoint`, or raise the `KvError` that ends the request."""
+    def move_to(self, endpoint: str) -> None:
+        """Make `endpoint` the next to try, unless it is only a leader's advertised address."""
+        if endpoint in self._endpoints:
+            self._index = self._endpoints.index(endpoint)
+
+    def on_failure(
+        self, failure: Failure, request: Request, *, left_s: float = math.inf, patience_s: float | None = None
+    ) -> float:
+        """Return the seconds to wait before trying `endpoint`, or raise the `KvError` that ends the request.
+
+        `patience_s` is the longest wait, or None if a caller is waiting for the request.
+        """
         self._failure_count += 1
         self._most_informative = more_informative_failure(self._most_informative, failure)
         if request.is_write:
@@ -106,14 +118,11 @@ class Failover:
                 raise failure.as_error(ClusterChangedUnknownOutcome)
             raise to_error(failure)
         if failure.endpoint in self._endpoints:  # a leader's advertised address need not be
-            self.index = (self.index + 1) % len(self._endpoints)
+            self._index = (self._index + 1) % len(self._endpoints)
         if step is Step.RETRY:
-            return min(backoff_delay_s(self._rng, rounds - 1), left_s / 2) if rounds else 0.0
+            if not rounds:
+                return 0.0
+            return min(backoff_delay_s(self._rng, rounds - 1, patience_s or CALLER_PATIENCE_S), left_s / 2)
         if self._doubt:
             raise self._doubt.as_error(UnknownOutcome)
         raise to_error(failure if step is Step.FAIL else self._most_informative)
-
-
-def backoff_delay_s(rng: Random, retries: int) -> float:
-    """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
-    return rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))

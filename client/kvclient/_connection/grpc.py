@@ -94,6 +94,7 @@ class Stream:
         metadata: The request's headers.
         is_safe_to_retry: Whether the caller can safely start the RPC again.
         on_message: Receives each message as it arrives, in place of `read`.
+        awaits_data: Whether a silent server should be probed soon, even if nothing has been sent to it.
         unsent: Request bytes that wait for flow control.
         is_request_complete: Whether the request ends after `unsent`.
         marks_ahead: The number of marks that the connection had sent before the latest request bytes.
@@ -114,11 +115,12 @@ class Stream:
         self.metadata = metadata
         self.is_safe_to_retry = is_safe_to_retry
         self.on_message = on_message
+        self.awaits_data = on_message is None
         self.unsent: deque[bytes | memoryview] = deque()
         self.is_request_complete = False
         self.marks_ahead = 0
         self.advanced_at = -math.inf
-        self._connection = connection
+        self.connection = connection
         self._message_header = b""
         self._message_body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
         self._messages: deque[bytes] = deque()
@@ -131,6 +133,15 @@ class Stream:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
+        self.cancel()
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the RPC is running, has no unread message, and is on a connection that is not draining."""
+        return not (self._has_ended or self._messages or self.connection.is_draining)
+
+    def cancel(self) -> None:
+        """End the RPC, unless it has ended."""
         self.fail(Code.CANCELLED, "the call was cancelled")
 
     def send(self, message: bytes, *, is_last: bool = False) -> None:
@@ -139,7 +150,7 @@ class Stream:
             header = len(message).to_bytes(_MESSAGE_HEADER_BYTES)  # the first byte, 0, means uncompressed
             self.unsent += (header + message,) if len(message) < FRAME_BYTES_MAX else (header, message)
             self.is_request_complete = is_last
-            self._connection.send(self)
+            self.connection.send(self)
 
     async def read(self) -> bytes | Failure | None:
         """Return the next message, None if the RPC ended with status OK, or the failure."""
@@ -147,15 +158,13 @@ class Stream:
             if self._has_ended:
                 return self._failure
             self._replenish_window()
-            self._reader = self._connection.loop.create_future()
+            self._reader = self.connection.loop.create_future()
             await self._reader
         return self._messages.popleft()
 
     async def call(self, request: bytes, timeout_s: float) -> bytes | Failure:
         """Send the only request and return the only response."""
-        timer = self._connection.loop.call_later(
-            timeout_s, self.fail, Code.DEADLINE_EXCEEDED, "timed out waiting for a response"
-        )
+        timer = self._fail_after(timeout_s)
         try:
             with self:
                 self.send(request, is_last=True)
@@ -166,13 +175,31 @@ class Stream:
         if isinstance(status, Failure):
             return status
         if response is None or status is not None:
-            return Failure(Code.INTERNAL, "expected exactly one response message", self._connection.endpoint)
+            return Failure(Code.INTERNAL, "expected exactly one response message", self.connection.endpoint)
         return response
+
+    async def exchange(self, request: bytes, timeout_s: float) -> bytes | Failure:
+        """Send a request and return the next response. The RPC stays open for further exchanges."""
+        timer = self._fail_after(timeout_s)
+        self.awaits_data = True
+        try:
+            self.send(request)
+            response = await self.read()
+        finally:
+            self.awaits_data = False
+            timer.cancel()
+        if response is None:
+            return Failure(Code.UNAVAILABLE, "the server ended the stream", self.connection.endpoint)
+        return response
+
+    def _fail_after(self, timeout_s: float) -> asyncio.TimerHandle:
+        message = "timed out waiting for a response"
+        return self.connection.loop.call_later(timeout_s, self.fail, Code.DEADLINE_EXCEEDED, message)
 
     def fail(self, code: Code, message: str, *, maybe_processed: bool = True, cause: Cause = Cause.OTHER) -> None:
         """End the RPC with an error, unless it has ended."""
         if not self._has_ended:
-            self._end(Failure(code, message, self._connection.endpoint, maybe_processed, cause), reset=True)
+            self._end(Failure(code, message, self.connection.endpoint, maybe_processed, cause), reset=True)
 
     def on_data(self, data: memoryview, flow_controlled_bytes: int) -> None:
         """Split response data into messages. The caller may reuse the buffer afterwards."""
@@ -194,13 +221,13 @@ class Stream:
             message = self._message_body.getvalue()
             self._message_header = b""
             self._message_body = io.BytesIO()
-            self.advanced_at = self._connection.loop.time() if end < len(data) else -math.inf
+            self.advanced_at = self.connection.loop.time() if end < len(data) else -math.inf
             if self.on_message is not None:
                 self.on_message(message)
             else:
                 self._messages.append(message)
                 self._wake_reader()
-        self.advanced_at = self._connection.loop.time() if self._message_header else -math.inf
+        self.advanced_at = self.connection.loop.time() if self._message_header else -math.inf
         if not self._messages:  # otherwise `read` does this later, so that a slow reader slows the server down
             self._replenish_window()
 
@@ -213,7 +240,7 @@ class Stream:
                 message = f"HTTP status {http_status.decode(errors='replace')} instead of a gRPC response"
                 self.fail(_HTTP_STATUSES.get(http_status, Code.UNKNOWN), message)
         elif status != b"0":
-            self._end(_parse_failure(headers, self._connection.endpoint), reset=True)
+            self._end(_parse_failure(headers, self.connection.endpoint), reset=True)
         elif self._message_header:
             self.fail(Code.INTERNAL, "malformed response: truncated message")
         elif is_last:
@@ -221,14 +248,14 @@ class Stream:
 
     def _replenish_window(self) -> None:
         if self._window_used_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
-            self._connection.send_window_update(self.id, self._window_used_bytes)
+            self.connection.send_window_update(self.id, self._window_used_bytes)
             self._window_used_bytes = 0
 
     def _end(self, failure: Failure | None, *, reset: bool) -> None:
         self._has_ended = True
         self._failure = failure
-        if not self._connection.loop.is_closed():
-            self._connection.remove(self, reset=reset)
+        if not self.connection.loop.is_closed():
+            self.connection.remove(self, reset=reset)
             self._wake_reader()
 
     def _wake_reader(self) -> None:
@@ -272,15 +299,17 @@ class Connection(asyncio.BufferedProtocol):
         self._tls = tls
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
-        self._h2 = _new_http2()
-        self._read_buffer = memoryview(bytearray(2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)))
+        # These two are set once connected, because they would be most of the cost of a refused dial.
+        self._h2: H2Connection
+        self._read_buffer: memoryview
         self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
         self._streams: dict[int, Stream] = {}
         self._streams_max = 0
-        self._is_draining = False
+        self.is_draining = False
         self._flush_scheduled = False
         self._window_used_bytes = 0
         self._handshake_duration_s = 0.0
+        self._tick: asyncio.TimerHandle | None = None
         self._is_socket_full = False
         # The two SETTINGS frames of the preface count as marks.
         self._marks_sent = 2
@@ -295,7 +324,12 @@ class Connection(asyncio.BufferedProtocol):
     @property
     def is_usable(self) -> bool:
         """Whether `open` may be called."""
-        return len(self._streams) < self._streams_max and not self._is_draining
+        return len(self._streams) < self._streams_max and not self.is_draining
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether more than half of the streams that the connection allows are open."""
+        return 2 * len(self._streams) > self._streams_max
 
     def open(
         self,
@@ -324,7 +358,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def drain(self) -> None:
         """Start no more RPCs, and close once the running ones have ended."""
-        self._is_draining = True
+        self.is_draining = True
         if not self._streams:
             self.close("the connection was closed")
 
@@ -336,7 +370,7 @@ class Connection(asyncio.BufferedProtocol):
         if cause is Cause.TLS_HANDSHAKE:
             reason = f"TLS handshake failed: {reason}{self._peer_port_hint}"
         self.failure = Failure(code, reason, self.endpoint, maybe_processed=False, cause=cause)
-        self._is_draining = True
+        self.is_draining = True
         for stream in list(self._streams.values()):
             stream.fail(code, reason, cause=cause)
         if not self.handshake.done():
@@ -355,15 +389,19 @@ class Connection(asyncio.BufferedProtocol):
             sock = socket.socket(self._family, socket.SOCK_STREAM, protocol)
             with closed_in_forked_children(sock):
                 await self._connect(sock)
-                while not self._closed.done():
-                    await asyncio.wait([self._closed], timeout=LIVENESS_TICK_S)
-                    self._check_liveness()
+                self._schedule_tick()
+                await asyncio.wait([self._closed])
         except (OSError, ValueError) as error:  # ValueError: `ssl` rejects the host name
             self.close(f"cannot connect: {_describe(error)}")
         except asyncio.CancelledError:  # as when `asyncio.run` ends and the client was not closed
             self.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
         finally:
             timer.cancel()
+            if self._tick is not None:
+                self._tick.cancel()
+
+    def _schedule_tick(self) -> None:
+        self._tick = self.loop.call_later(LIVENESS_TICK_S, self._check_liveness)
 
     async def _connect(self, sock: socket.socket) -> None:
         try:
@@ -396,14 +434,14 @@ class Connection(asyncio.BufferedProtocol):
 
     def _check_liveness(self) -> None:
         """Probe a silent server. Silence is counted in ticks, so that a pause of this process does not add to it."""
+        self._schedule_tick()
         if self.failure is not None or not self.handshake.done():
             return
         self._silent_s += LIVENESS_TICK_S
         if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S:
             self.drain()
         elif self._probe_timeout_at_s is None:
-            # A stream with `on_message` awaits data only after it has sent some. Any other stream always does.
-            has_reader = any(not stream.on_message for stream in self._streams.values())
+            has_reader = any(stream.awaits_data for stream in self._streams.values())
             awaits_data = has_reader or self._bytes_sent_since_receive > 0
             if self._silent_s >= (PROBE_AFTER_S if awaits_data else IDLE_PROBE_AFTER_S):
                 self._send_probe()
@@ -431,6 +469,8 @@ class Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the HTTP/2 preface."""
         self._transport = cast("asyncio.Transport", transport)
+        self._h2 = _new_http2()
+        self._read_buffer = memoryview(bytearray(2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)))
         self._flush()
         if self.failure is not None:
             self._transport.abort()
@@ -511,7 +551,7 @@ class Connection(asyncio.BufferedProtocol):
             with suppress(H2Error):
                 self._h2.reset_stream(stream.id, ErrorCodes.CANCEL)
             self._flush()
-        if self._is_draining:
+        if self.is_draining:
             self.drain()
 
     def _flush(self) -> None:
@@ -587,7 +627,7 @@ class Connection(asyncio.BufferedProtocol):
         reason = "the server is closing the connection" + (f": {' '.join(detail.split())}" if detail else "")
         for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
             stream.fail(Code.UNAVAILABLE, reason, maybe_processed=False)
-        self._is_draining = True
+        self.is_draining = True
         if not self._streams:
             self.close(reason)
 

@@ -1,4 +1,4 @@
-"""Connection management and unary RPCs, shared by `Client` and `AsyncClient`.
+"""Connection management, shared by `Client` and `AsyncClient`.
 
 The *session stream* is kvstore's RPC for batched, exactly-once calls. A `Pipeline` sends calls on that stream and
 receives their responses.
@@ -8,26 +8,26 @@ to standard etcd unary RPCs. All other calls, and requests too large for a batch
 """
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
-from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, TxnRequest, TxnResponse
+from kvproto.etcd.rpc_pb2 import TxnRequest, TxnResponse
 
 from kvclient._connection import calls
+from kvclient._connection.backoff import (
+    BACKGROUND_PATIENCE_S,
+)
 from kvclient._connection.calls import Call
 from kvclient._connection.clock import monotonic
 from kvclient._connection.contention import Contention
 from kvclient._connection.context import ClientContext, remaining_s
-from kvclient._connection.failover import Request
-from kvclient._connection.grpc import Stream
-from kvclient._connection.pool import ConnectionPool, timeout_header
+from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
-from kvclient._connection.retry import Failure, is_stale_token, to_error
+from kvclient._connection.retry import Failure, to_error
 from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
 from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
+from kvclient._connection.unary import UnaryCall
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
 from kvclient.model.arguments import Duration
 from kvclient.model.results import EndpointStatus
@@ -90,7 +90,7 @@ class ConnectionManager:
         self._waits = {}
         self.contended_keys = {}
         self.context.cluster.id_change_listeners.clear()
-        self.context.rng.seed()  # otherwise all children would retry at the same moments
+        self.context.reseed()
         return inherited
 
     def pool(self) -> ConnectionPool:
@@ -180,6 +180,7 @@ class ConnectionManager:
         *,
         cluster_id: int = 0,
         is_idempotent: bool = False,
+        patience_s: float | None = None,
     ) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
 
@@ -188,6 +189,7 @@ class ConnectionManager:
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
             is_idempotent: For writes only. Retry even after an attempt that may have been applied.
+            patience_s: For a call in the background, the longest pause between attempts.
 
         Raises:
             KvError: If the call fails; `ClusterChanged` if it reaches another cluster.
@@ -197,38 +199,13 @@ class ConnectionManager:
             raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
         if call.grants_leases:
             return await self._run_with_separate_grants(call, timeout_s, is_idempotent=is_idempotent)
-        cluster = self.context.cluster
-        required_id = cluster_id or (0 if call.is_read else cluster.id)
-        request = Request.READ if call.is_read else Request.IDEMPOTENT_WRITE if is_idempotent else Request.WRITE
-        deadline = monotonic() + self.context.timeout_or_default(timeout_s)
-        failover = self.context.new_failover()
-        hedge = _Hedge(self.context.stall_timeout_s)
-        may_repeat = request is not Request.WRITE
-        send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=may_repeat)
-        try:
-            while True:
-                endpoint = failover.endpoint
-                left_s = remaining_s(deadline, monotonic())
-                if hedge.running or (may_repeat and len(self.context.endpoints) > 1):
-                    attempt = send(endpoint, left_s, on_open=hedge.streams.append)
-                    response, endpoint = await hedge.race(attempt, endpoint, left_s / failover.untried_count)
-                else:
-                    response = await send(endpoint, left_s)
-                result = _decode(call, response, endpoint)
-                if not isinstance(result, Failure):
-                    break
-                # If the call was refused because the server is in another cluster, remember that cluster's id.
-                cluster.record_and_check_id(result.new_cluster_id, endpoint=endpoint)
-                await asyncio.sleep(failover.on_failure(result, request, left_s=deadline - monotonic()))
-        finally:
-            self.context.preferred_endpoint_index = failover.index
-            await hedge.cancel()
-        if call.needs_leader and isinstance(response, bytes):
-            # etcd ignores `required_id`, so check here which cluster answered. Only a read fails on a mismatch,
-            # because a write has been applied by now.
-            expected = required_id if call.is_read else 0
-            cluster.record_and_check_id(_parse_cluster_id(response), endpoint=endpoint, expected=expected)
-        return result
+        if not cluster_id and not call.is_read:
+            cluster_id = self.context.cluster.id
+        timeout_s = self.context.timeout_or_default(timeout_s)
+        unary = UnaryCall(
+            self.pool(), call, timeout_s, cluster_id=cluster_id, is_idempotent=is_idempotent, patience_s=patience_s
+        )
+        return (await unary.run()).result
 
     async def grant_lease(
         self, lease_id: int, ttl_s: int, timeout_s: Duration | None, *, ends_with_keys: bool = False
@@ -268,6 +245,7 @@ class ConnectionManager:
         return result
 
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
+        """Ask every endpoint for its status. A failure becomes the `error` of that endpoint's entry."""
 
         async def fetch_status(endpoint: str) -> EndpointStatus:
             response = await self.call_endpoint(calls.status(endpoint), endpoint, timeout_s)
@@ -277,57 +255,15 @@ class ConnectionManager:
 
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
         """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once."""
-        deadline = monotonic() + timeout_s
-        response = await self._send(call, endpoint, timeout_s)
-        if isinstance(response, Failure) and is_stale_token(response):
-            response = await self._send(call, endpoint, remaining_s(deadline, monotonic()))
-        return _decode(call, response, endpoint)
-
-    async def _send(
-        self,
-        call: Call[T],
-        endpoint: str,
-        timeout_s: float,
-        *,
-        cluster_id: int = 0,
-        can_fail_over: bool = False,
-        is_safe_to_retry: bool = False,
-        on_open: Callable[[Stream], None] | None = None,
-    ) -> bytes | Failure:
-        """Make one attempt, and return the encoded response or why it failed.
-
-        With `can_fail_over`, connecting is limited to the connect timeout, which leaves time for another endpoint.
-        With `is_safe_to_retry`, the attempt may be given up early if the server goes silent.
-        """
-        metadata: tuple[tuple[str, str], ...] = calls.REQUIRE_LEADER if call.needs_leader else ()
-        if call.wants_error_details:
-            metadata += (("kvstore-error-details", "true"),)
-        if cluster_id:
-            metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
-        pool = self.pool()
-        deadline = monotonic() + timeout_s
-        stream = await pool.open(
-            endpoint,
-            call.method,
-            (*metadata, timeout_header(timeout_s)),
-            is_safe_to_retry=is_safe_to_retry,
-            timeout_s=timeout_s,
-            can_fail_over=can_fail_over,
-        )
-        if isinstance(stream, Failure):
-            return stream
-        if on_open is not None:
-            on_open(stream)
-        response = await stream.call(call.request.SerializeToString(), deadline - monotonic())
-        # The pool returns the failure, made retryable if a stale auth token caused it.
-        return pool.discard_suspect_token_or_connection(stream, response) if isinstance(response, Failure) else response
+        return await UnaryCall(self.pool(), call, timeout_s).run_on(endpoint)
 
     async def _refresh_endpoints(self, interval_s: float) -> None:
         """Refresh the endpoints until `close`. The read is linearizable, so it never returns a stale member list."""
         with suppress(asyncio.CancelledError):  # otherwise the task keeps a traceback that holds connections
             while not self._closed:
                 with suppress(KvError):
-                    self.context.update_endpoints(await self.run_unary(calls.members(with_details=False), None))
+                    call = calls.members(with_details=False)
+                    self.context.update_endpoints(await self.run_unary(call, None, patience_s=BACKGROUND_PATIENCE_S))
                 await asyncio.sleep(interval_s)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -389,48 +325,3 @@ class ConnectionManager:
             await pipeline.close()
         if self._pool is not None:
             await self._pool.close()
-
-
-def _decode(call: Call[T], response: bytes | Failure, endpoint: str) -> T | Failure:
-    """Parse a response. A malformed one becomes an INTERNAL failure, which leaves a write's outcome unknown."""
-    if isinstance(response, Failure):
-        return response
-    try:
-        return call.decode(response)
-    except ValueError as error:
-        return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
-
-
-def _parse_cluster_id(response: bytes) -> int:
-    """Read the cluster id of any etcd response."""
-    # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so it can parse them all.
-    return LeaseRevokeResponse.FromString(response).header.cluster_id
-
-
-class _Hedge:
-    """The attempts of a call that may be repeated. A slow one keeps running beside the next, and its answer counts."""
-
-    def __init__(self, stall_timeout_s: float) -> None:
-        self.running: dict[asyncio.Task[bytes | Failure], str] = {}  # with their endpoints
-        self.streams: list[Stream] = []
-        self._stall_timeout_s = stall_timeout_s
-
-    async def race(
-        self, attempt: Coroutine[Any, Any, bytes | Failure], endpoint: str, timeout_s: float
-    ) -> tuple[bytes | Failure, str]:
-        """Add an attempt, and return the first outcome and its endpoint. A moving message extends the timeout."""
-        self.running[asyncio.create_task(attempt)] = endpoint
-        wait_s = timeout_s
-        while not (done := (await asyncio.wait(self.running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED))[0]):
-            advanced_at = max((stream.advanced_at for stream in self.streams), default=-math.inf)
-            wait_s = advanced_at + min(self._stall_timeout_s, timeout_s) - asyncio.get_running_loop().time()
-            if wait_s <= 0:
-                return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint), endpoint
-        # If several have finished, prefer one that succeeded.
-        task = min(done, key=lambda task: isinstance(task.result(), Failure))
-        return task.result(), self.running.pop(task)
-
-    async def cancel(self) -> None:
-        for task in self.running:
-            task.cancel()
-        await asyncio.gather(*self.running, return_exceptions=True)

@@ -12,13 +12,27 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
+from kvclient._connection.backoff import (
+    BACKGROUND_PATIENCE_S,
+    CALLER_PATIENCE_S,
+    DialBackoff,
+)
 from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
+from kvclient._connection.failover import Failover
 from kvclient._connection.grpc import Connection, Metadata, Stream
 from kvclient._connection.process import Refresher, start_task, unpatched_by_gevent
-from kvclient._connection.retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, Cause, Failure, is_stale_token
+from kvclient._connection.retry import (
+    AUTH_DISABLED,
+    AUTH_FAILED,
+    CLOSED_DURING_CALL,
+    NO_LEADER,
+    Cause,
+    Failure,
+    is_stale_token,
+)
 from kvclient.errors import ClientClosed, Code
 
 NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
@@ -37,13 +51,19 @@ class Channel:
 
     There is usually one. Another is opened if the existing ones are at their limit of streams or are *draining*, which
     means that they take no new calls and close once their current calls have ended.
+
+    After a failure, the endpoint is dialed again only when its backoff is over. Until then, calls use the connection
+    that there is, or get the same failure at once.
     """
 
     def __init__(self, endpoint: str, context: ClientContext) -> None:
         self.connections: list[Connection] = []
         self._endpoint = endpoint
         self._tls = context.credentials if context.uses_tls and not endpoint.startswith(UNIX_SCHEME) else None
-        self._check = context.check_connection
+        self._context = context
+        self._backoff = DialBackoff(context.rng)
+        self._last_failure: Failure | None = None  # of the latest dial, or of an RPC since then
+        self._suspect: Connection | None = None  # its node was unavailable
         self._is_default = context.has_default_endpoints and endpoint == DEFAULT_ENDPOINT
         self._dialing: asyncio.Task[Failure | None] | None = None
         self._addresses: list[tuple[int, Any]] = []
@@ -52,7 +72,13 @@ class Channel:
         self._last_address: Any = None
         self._is_closed = False
 
-    async def connect(self, timeout_s: float) -> Connection | Failure:
+    @property
+    def awaits_leader(self) -> bool:
+        """Whether a node is connected, and has reported that it has no leader."""
+        has_no_leader = self._last_failure is not None and self._last_failure.message.startswith(NO_LEADER)
+        return has_no_leader and self._usable() is not None
+
+    async def connect(self, timeout_s: float, *, patience_s: float) -> Connection | Failure:
         """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished."""
         deadline = monotonic() + timeout_s
         while (connection := self._usable()) is None:
@@ -61,14 +87,40 @@ class Channel:
             if monotonic() >= deadline:
                 return self._failure("timed out connecting", Cause.CONNECT_TIMEOUT)
             if self._dialing is None or self._dialing.done():
-                self._dialing = start_task(self._dial())
+                if self._last_failure is not None and not self._may_dial(patience_s):
+                    return self._last_failure
+                self._dialing = start_task(self._dial_and_record())
             dialing = self._dialing
             await asyncio.wait([dialing], timeout=deadline - monotonic())
-            if dialing.done() and not dialing.cancelled() and (failure := dialing.result()):
-                if self._is_default and failure.cause is not Cause.TLS_HANDSHAKE:
-                    return replace(failure, message=f"{failure.message}; {_DEFAULT_ENDPOINT_ADVICE}")
+            failure = dialing.result() if dialing.done() and not dialing.cancelled() else None
+            if failure is not None:
                 return failure
         return connection
+
+    def leave_suspect(self, patience_s: float) -> None:
+        """Drain a suspect connection once the backoff is over: a balancer or a name may lead to a healthier node."""
+        if self._suspect is not None and self._may_dial(patience_s):
+            self._suspect.drain()
+            self._suspect = None
+
+    def on_unavailable(self, connection: Connection, failure: Failure) -> None:
+        """Note that an RPC on `connection` has failed with UNAVAILABLE."""
+        self._last_failure = replace(failure, maybe_processed=False)
+        if connection.is_draining:
+            return
+        self._suspect = connection
+        # With other endpoints to try, even the first dial can wait. Then a short election costs no handshakes.
+        if len(self._context.endpoints) > 1 and not self._backoff.is_active:
+            self._backoff.start_interval(monotonic())
+
+    def on_served(self) -> bool:
+        """Forget all failures, and return whether the endpoint had not been known to work."""
+        if self._last_failure is None and not self._backoff.is_active:
+            return False
+        self._backoff.reset()
+        self._last_failure = None
+        self._suspect = None
+        return True
 
     def close(self) -> "list[asyncio.Task[Any]]":
         """Close all connections, and return the tasks that will finish shortly."""
@@ -84,6 +136,21 @@ class Channel:
             if connection.is_usable:
                 return connection
         return None
+
+    def _may_dial(self, patience_s: float) -> bool:
+        return self._backoff.is_over(monotonic(), patience_s=patience_s, endpoint_count=len(self._context.endpoints))
+
+    async def _dial_and_record(self) -> Failure | None:
+        self._backoff.start_interval(monotonic())
+        failure = await self._dial()
+        if failure is not None and self._is_default and failure.cause is not Cause.TLS_HANDSHAKE:
+            failure = replace(failure, message=f"{failure.message}; {_DEFAULT_ENDPOINT_ADVICE}")
+        self._last_failure = failure
+        is_unanswered = not all(connection.handshake.done() for connection in self.connections)
+        is_redirected = any(connection.redirect for connection in self.connections)
+        if failure is None and is_unanswered and not is_redirected:
+            self._last_failure = self._failure("timed out connecting", Cause.CONNECT_TIMEOUT)
+        return failure
 
     async def _dial(self) -> Failure | None:
         """Start connecting to each address in turn, while the earlier attempts continue.
@@ -104,7 +171,7 @@ class Channel:
             self._tls.reload_if_changed(contents)
         attempts = []
         for family, address in addresses:
-            attempts.append(Connection(self._endpoint, family, address, self._tls, self._check))
+            attempts.append(Connection(self._endpoint, family, address, self._tls, self._context.check_connection))
             self.connections.append(attempts[-1])
             handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
             timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
@@ -140,6 +207,10 @@ class Channel:
             if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
                 raise
         addresses = self._addresses
+        if self._last_address is None:  # spread the clients of a name, within the family that the resolver prefers
+            preferred = [pair for pair in addresses if pair[0] == addresses[0][0]]
+            first = addresses.index(self._context.shuffled(preferred)[0]) if preferred else 0
+            return addresses[first:] + addresses[:first]
         first = next((index + 1 for index, (_, address) in enumerate(addresses) if address == self._last_address), 0)
         return addresses[first:] + addresses[:first]
 
@@ -154,10 +225,11 @@ class ConnectionPool:
         self.loop = asyncio.get_running_loop()
         self.channels: dict[str, Channel] = {}
         self.is_closed = False
-        self._context = context
+        self.context = context
         self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
         self._login: asyncio.Task[Failure | None] | None = None
         self._next_login_at = 0.0
+        self._recovery: asyncio.Future[str] = self.loop.create_future()  # the next endpoint that begins to serve
 
     async def open(
         self,
@@ -168,12 +240,14 @@ class ConnectionPool:
         is_safe_to_retry: bool,
         timeout_s: float = math.inf,
         can_fail_over: bool = True,
+        patience_s: float | None = None,
         on_message: Callable[[bytes], None] | None = None,
     ) -> Stream | Failure:
         """Start an RPC, allowing `timeout_s` to connect and log in, or less if the caller `can_fail_over`.
 
         `is_safe_to_retry` says whether the caller may start the RPC again. If `on_message` is given, it is called with
-        each response, and the caller does not read the responses from the stream.
+        each response, and the caller does not read the responses from the stream. `patience_s` limits the
+        endpoint's backoff, and is None if a caller is waiting.
 
         Returns:
             The stream, or a failure before anything was sent.
@@ -183,11 +257,13 @@ class ConnectionPool:
         """
         connect_timeout_s = timeout_s
         if can_fail_over:
-            connect_timeout_s = self._context.connect_timeout_s
-            timeout_s = min(timeout_s, self._context.login_wait_s)
+            connect_timeout_s = self.context.connect_timeout_s
+            timeout_s = min(timeout_s, self.context.login_wait_s)
+        else:
+            patience_s = 0.0  # a question about one endpoint is not answered from memory
         deadline = monotonic() + timeout_s
         while True:
-            connection = await self._channel(endpoint).connect(min(connect_timeout_s, deadline - monotonic()))
+            connection = await self._connect(endpoint, min(connect_timeout_s, deadline - monotonic()), patience_s)
             if isinstance(connection, Failure):
                 return connection
             if self._token is not None:
@@ -204,20 +280,33 @@ class ConnectionPool:
             if failure := login.result():
                 return replace(failure, maybe_processed=False)
 
-    def discard_suspect_token_or_connection(self, stream: Stream, failure: Failure) -> Failure:
-        """Discard a stale token or suspect connection. Return `failure`, made retryable if the token caused it."""
-        if self._context.credentials.user and is_stale_token(failure):
+    def on_failure(self, stream: Stream, failure: Failure) -> Failure:
+        """Note that an RPC has failed. Return `failure`, made retryable if a stale auth token caused it."""
+        if self.context.credentials.user and is_stale_token(failure):
             if dict(stream.metadata).get("token", "") == self._token:
                 self._token = None
             # The server did not act on the request, so a retry is as safe as if it had never been sent.
             return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
         if failure.code is Code.UNAVAILABLE:
-            # Behind a load balancer or a host name there may be a healthier node, so make the next call dial again. A
-            # connection that was only just opened is kept, which limits the rate of redialing.
-            for connection in self.channels[failure.endpoint].connections:
-                if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
-                    connection.drain()
+            self.channels[stream.connection.endpoint].on_unavailable(stream.connection, failure)
         return failure
+
+    def on_served(self, endpoint: str) -> None:
+        """Note that `endpoint` has served a request that needs a leader. This ends its backoff, and long pauses."""
+        has_recovered = self.channels[endpoint].on_served()
+        if has_recovered:
+            self._recovery.set_result(endpoint)
+            self._recovery = self.loop.create_future()
+
+    async def pause(self, duration_s: float, failover: Failover) -> None:
+        """Wait between two attempts. If another request finds a working endpoint, move `failover` there early."""
+        recovery = self._recovery
+        # This part is never cut short, or two requests that each succeed and then fail would keep waking each other.
+        await asyncio.sleep(min(duration_s, CALLER_PATIENCE_S))
+        if duration_s > CALLER_PATIENCE_S:
+            await asyncio.wait([recovery], timeout=duration_s - CALLER_PATIENCE_S)
+            if recovery.done():
+                failover.move_to(recovery.result())
 
     async def close(self) -> None:
         """Fail all RPCs and close all connections."""
@@ -225,15 +314,24 @@ class ConnectionPool:
         tasks = [task for channel in self.channels.values() for task in channel.close()]
         await asyncio.gather(*tasks, *filter(None, [self._login]), return_exceptions=True)
 
+    async def _connect(self, endpoint: str, timeout_s: float, patience_s: float | None) -> Connection | Failure:
+        channel = self._channel(endpoint)
+        channel.leave_suspect(BACKGROUND_PATIENCE_S if patience_s is None else patience_s)
+        if patience_s is None:
+            # A node that lacks only a leader will serve once the cluster is back, so dialing others is not urgent.
+            awaits_leader = any(other.awaits_leader for other in self.channels.values())
+            patience_s = BACKGROUND_PATIENCE_S if awaits_leader else CALLER_PATIENCE_S
+        return await channel.connect(timeout_s, patience_s=patience_s)
+
     def _channel(self, endpoint: str) -> Channel:
         if self.is_closed:
             raise ClientClosed
         if endpoint not in self.channels:
-            self.channels[endpoint] = Channel(endpoint, self._context)
+            self.channels[endpoint] = Channel(endpoint, self.context)
         return self.channels[endpoint]
 
     async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
-        credentials = self._context.credentials
+        credentials = self.context.credentials
         request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
         response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
         if isinstance(response, bytes):
@@ -250,7 +348,7 @@ class ConnectionPool:
             cause = Cause.CONNECT_TIMEOUT if response.code is Code.DEADLINE_EXCEEDED else Cause.OTHER
             return replace(response, code=Code.UNAVAILABLE, cause=cause)
         else:
-            return self.discard_suspect_token_or_connection(stream, response)
+            return self.on_failure(stream, response)
         return None
 
 

@@ -105,9 +105,7 @@ async def _download_from(
             if progress is not None:
                 progress(size, response.remaining_bytes)
     if result is not None:
-        # The pool discards its auth token or connection if either may have caused the failure. It returns the failure,
-        # marked as retryable if the token was stale.
-        return pool.discard_suspect_token_or_connection(stream, result)
+        return pool.on_failure(stream, result)
     if not digest.is_valid:
         return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
     return size

@@ -20,6 +20,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 from kvproto.status import Reason
 
+from kvclient._connection.backoff import (
+    BACKGROUND_PATIENCE_S,
+)
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
@@ -205,7 +208,7 @@ class _WatchTask:
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
-        self._stream: tuple[Stream, str] | None = None  # the latest stream to accept the watch, and its endpoint
+        self._stream: tuple[Stream, str] | None = None  # the stream that has accepted the watch, and its endpoint
         self._server_version: str | None = None
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())
@@ -215,6 +218,15 @@ class _WatchTask:
     def is_inherited(self) -> bool:
         """Whether the task belongs to the process that this one was forked from."""
         return self._pid != os.getpid()
+
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether the watch has lost its stream, and is looking for a server to resume it."""
+        return self._cursor.is_created and self._stream is None and not self._task.done()
+
+    @property
+    def _patience_s(self) -> float | None:
+        return BACKGROUND_PATIENCE_S if self._cursor.is_created else None
 
     async def wait_created(self) -> int:
         """Wait until the watch is accepted or stopped, and return the revision after which events are delivered."""
@@ -284,11 +296,14 @@ class _WatchTask:
                 endpoint = self._failover.endpoint
                 started_at = loop.time()
                 failure = await self._read_stream(endpoint)
-                if loop.time() - started_at > _STABLE_STREAM_S:
+                was_accepted = self._stream is not None
+                self._stream = None
+                if was_accepted and loop.time() - started_at > _STABLE_STREAM_S:
                     self._failover.on_connected(endpoint)
                 request = Request.STREAM if cursor.is_created else Request.READ
                 left_s = self._cap_to_create_deadline(math.inf)
-                await asyncio.sleep(self._failover.on_failure(failure, request, left_s=left_s))
+                pause_s = self._failover.on_failure(failure, request, left_s=left_s, patience_s=self._patience_s)
+                await self._connections.pool().pause(pause_s, self._failover)
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:
@@ -314,14 +329,20 @@ class _WatchTask:
     async def _read_stream(self, endpoint: str) -> Failure:
         pool = self._connections.pool()
         timeout_s = self._cap_to_create_deadline(math.inf)
-        stream = await pool.open(endpoint, _WATCH_METHOD, REQUIRE_LEADER, is_safe_to_retry=True, timeout_s=timeout_s)
+        stream = await pool.open(
+            endpoint,
+            _WATCH_METHOD,
+            REQUIRE_LEADER,
+            is_safe_to_retry=True,
+            timeout_s=timeout_s,
+            patience_s=self._patience_s,
+        )
         if isinstance(stream, Failure):
             return stream
         with stream:
             stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
             failure = await self._read_responses(stream, endpoint)
-            # This returns `failure`, marked as retryable if its cause was a stale auth token.
-            return pool.discard_suspect_token_or_connection(stream, failure)
+            return pool.on_failure(stream, failure)
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
         try:
@@ -345,6 +366,7 @@ class _WatchTask:
             if isinstance(events, Failure):
                 return events
             if response.created:
+                self._connections.pool().on_served(endpoint)
                 self._stream = (stream, endpoint)
                 self._server_version = None
                 self._created_revision = self._cursor.next_revision - 1
@@ -470,6 +492,10 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
         if self._task is not None and not self._cursor.is_created:
             self._buffer.add((), complete_revision=await self._task.wait_created())
+
+    @property
+    def _is_reconnecting(self) -> bool:
+        return self._task is not None and self._task.is_reconnecting
 
     async def _request_progress(self) -> None:
         """Ask the server to advance `revision` even without events. A later `next` receives the answer, if any."""

@@ -73,6 +73,8 @@ class Client(Blocking[AsyncClient[V]]):
             whose connection breaks raises `UnknownOutcome`.
         refresh_members: Update the endpoints from the member list at the first call, and then at this interval in
             seconds, so that the client keeps working as nodes are replaced. None keeps the endpoints fixed.
+        shuffle_endpoints: Whether to try the endpoints in a random order, which spreads many clients over the nodes.
+            To prefer a near node, list it first and pass False.
         ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
             endpoints are verified against the system's CAs.
         cert: PEM file with the client's certificate. Turns TLS on. Replaced files take effect at the next connection.
@@ -98,6 +100,7 @@ class Client(Blocking[AsyncClient[V]]):
         values: Codec[V] | Literal["bytes"] | None = None,
         exactly_once: bool = True,
         refresh_members: Duration | None = None,
+        shuffle_endpoints: bool = True,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
         key: str | PathLike[str] | None = None,
@@ -128,6 +131,7 @@ class Client(Blocking[AsyncClient[V]]):
         values: Codec[V] | str | None = None,
         exactly_once: bool = True,
         refresh_members: Duration | None = None,
+        shuffle_endpoints: bool = True,
         ca_cert: str | PathLike[str] | None = None,
         cert: str | PathLike[str] | None = None,
         key: str | PathLike[str] | None = None,
@@ -140,6 +144,7 @@ class Client(Blocking[AsyncClient[V]]):
             values=check_codec(values),
             exactly_once=exactly_once,
             refresh_members=refresh_members,
+            shuffle_endpoints=shuffle_endpoints,
             ca_cert=ca_cert,
             cert=cert,
             key=key,
@@ -173,7 +178,8 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
-                `timeout`, `exactly_once`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+                `timeout`, `exactly_once`, `refresh_members`, `shuffle_endpoints`, `ca_cert`, `cert`, `key` and
+                `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
         Raises:

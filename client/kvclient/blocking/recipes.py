@@ -216,8 +216,9 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
 class GroupMember(LeaseHolder):
     """A membership, returned by `Group.join`.
 
-    If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. If a
-    newer member has taken its id, it waits until that one leaves. After a release, `acquire` joins again.
+    If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. If both
+    have survived on the server, as after an outage, it goes on with them and no watcher notices. If a newer member
+    has taken its id, it waits until that one leaves. After a release, `acquire` joins again.
     """
 
     _inner: AsyncGroupMember

@@ -48,7 +48,7 @@ class CredentialOptions:
         try:
             if self.user:
                 options["user"], options["password"] = self._user_and_password
-            return client_class(endpoints, **options)
+            return client_class(endpoints, shuffle_endpoints=False, **options)
         except ValueError as error:
             raise click.UsageError(str(error)) from None
 

@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 
 import click
 
-from kvclient.api.lease import clock
+from kvclient.api.keep_alive import clock
 from kvclient.blocking.api import LeaseHolder
 from kvclient.cli import relay, supervisor
 from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, print_error, raise_interrupted, signal_of

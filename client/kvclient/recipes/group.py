@@ -7,13 +7,25 @@ import secrets
 from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic, Self
+from typing import Any, Generic, Self
 
 from kvclient._connection import calls
+from kvclient._connection.backoff import (
+    restart_delay_s,
+)
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import ClientClosed, Code, DeadlineExceeded, KvError, LeaseLost, OutOfRange
+from kvclient.errors import (
+    ClientClosed,
+    ClusterChanged,
+    Code,
+    DeadlineExceeded,
+    KvError,
+    LeaseLost,
+    OutOfRange,
+    RequestRejected,
+)
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, single_key, to_printable
 from kvclient.model.misuse import Reminder
@@ -24,8 +36,6 @@ from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_
 from kvclient.recipes.locks import reserved_range
 
 logger = logging.getLogger(__name__)
-
-_REJOIN_INTERVAL_S: Final = 1.0
 
 
 def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] | None:
@@ -209,24 +219,41 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 logger.warning("rejoined the group as %s", name)
 
     async def _rejoin(self, own_leases: set[int]) -> None:
-        """Put the key on a new lease, retrying until that succeeds."""
+        """Go on with the lease and the key if they have survived, and otherwise replace them. Retry until done."""
         while True:
             try:
+                await self._recover_lease()
                 kv = await self._wait_until_id_is_free(own_leases)
                 if not self._require_keep_alive().is_held:
                     await self._start_lease()
                 own_leases.add(self.lease_id)
-                is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
-                txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
-                if (result := await self._connections.run_unary(calls.transaction(txn), self._timeout_s)).succeeded:
-                    self._written_revision = result.revision
+                is_listed = await self._restore_key(kv)
+                if is_listed:
                     self._require_keep_alive().follow(self._key)
                     return
             except ClientClosed:
                 raise
             except KvError as error:
                 logger.info("cannot rejoin the group as %s yet: %s", to_printable(self._key), error)
-            await asyncio.sleep(_REJOIN_INTERVAL_S)
+            await asyncio.sleep(restart_delay_s(self._connections.context.rng))
+
+    async def _recover_lease(self) -> None:
+        keep_alive = self._require_keep_alive()
+        if keep_alive.is_lost:
+            with suppress(RequestRejected, ClusterChanged):  # a new lease may do better
+                self._keep_alive = await keep_alive.recover() or keep_alive
+
+    async def _restore_key(self, kv: KeyValue | None) -> bool:
+        """Attach the key to the present lease. Return False if the key has changed since it was read as `kv`."""
+        if kv is not None and kv.lease == self.lease_id:  # a put would only disturb every watcher
+            self._written_revision = kv.mod_revision
+            return True
+        is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
+        txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
+        result = await self._connections.run_unary(calls.transaction(txn), self._timeout_s)
+        if result.succeeded:
+            self._written_revision = result.revision
+        return result.succeeded
 
     async def _wait_until_id_is_free(self, own_leases: set[int]) -> KeyValue | None:
         """Wait while a newer member has this one's key. Return what is left of the key, for this one to replace."""

@@ -11,9 +11,13 @@ from copy import copy
 from typing import Any, Final, Generic, TypeVar
 
 from kvclient._connection import calls
+from kvclient._connection.backoff import (
+    BACKGROUND_PATIENCE_S,
+    restart_delay_s,
+)
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import clock
+from kvclient.api.keep_alive import clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, KvError, PermissionDenied, Unauthenticated
 from kvclient.model.keys import Text, prefix_range
@@ -23,7 +27,6 @@ T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
-_RETRY_DELAY_RANGE_S: Final = (0.1, 1.0)  # random, so that many processes do not all list at once
 _SHORTEST_TIMEOUT_S: Final = 1.0
 
 
@@ -108,11 +111,14 @@ class Informer(Generic[V]):
         previous = self.watch
         deadline = math.inf if self.listed_revision else started_at + self.timeout_s
         scan = calls.Scan(prefix_range(self.entries.prefix), revision=revision, keys_only=False)
+        patience_s = BACKGROUND_PATIENCE_S if self.error else None
         kvs: list[KeyValue] = []
         cluster_id = 0  # any cluster may serve the first page, but the rest must come from the same one
         while scan.next_page_call is not None:
             timeout_s = min(self.timeout_s, page_timeout_s, remaining_s(deadline, clock()))
-            page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
+            page = await self._connections.run_unary(
+                scan.next_page_call, timeout_s, cluster_id=cluster_id, patience_s=patience_s
+            )
             revision = revision or page.revision
             cluster_id = self._connections.context.cluster.id
             kvs += scan.consume_page(page)
@@ -155,7 +161,7 @@ class Informer(Generic[V]):
         if type(error) is not type(self.error):
             logger.info("keys are out of date; retrying", extra={"prefix": self.entries.prefix, "reason": str(error)})
         self.error = copy(error)  # without the traceback
-        await asyncio.sleep(self._connections.context.rng.uniform(*_RETRY_DELAY_RANGE_S))
+        await asyncio.sleep(restart_delay_s(self._connections.context.rng))
 
     async def close(self) -> None:
         """Make `advance` return False."""

@@ -23,7 +23,8 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import CLOCK_CHECK_S, AsyncLeaseHolder, KeepAlive, Use, clock, time_to_live_call
+from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
+from kvclient.api.lease import AsyncLeaseHolder, Use, time_to_live_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     ClusterChanged,

@@ -13,10 +13,14 @@ from functools import partial
 from typing import Any, Final, Generic, Self, cast
 
 from kvclient._connection import calls
+from kvclient._connection.backoff import (
+    BACKGROUND_PATIENCE_S,
+    CALLER_PATIENCE_S,
+)
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked
 from kvclient.api.history import Moment, to_revision
-from kvclient.api.lease import clock
+from kvclient.api.keep_alive import clock
 from kvclient.errors import ClientClosed, Code, KvError, Unavailable
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
@@ -176,13 +180,17 @@ class MirrorUpdater(Generic[V]):
         informer = self.informer
         pause_s = min(self._interval_s, _PROGRESS_INTERVAL_S)
         await asyncio.sleep(pause_s if informer.error else self._interval_s)
+        # In an outage, one failed check has set `error`. It is enough that the watch keeps trying.
+        while informer.error and informer.watch._is_reconnecting:  # noqa: ASYNC110, SLF001
+            await asyncio.sleep(CALLER_PATIENCE_S)
         started_at = clock()
         watch = informer.watch
         cluster_id = informer.cluster_id
         reached = watch.revision
         # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
         call = calls.range_(single_key(prefix_range(informer.entries.prefix).key), count_only=True)
-        revision = (await self._connections.run_unary(call, informer.timeout_s)).revision
+        found = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
+        revision = found.revision
         is_restored = revision < reached or cluster_id != self._connections.context.cluster.id
         advanced_at = clock()
         while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:

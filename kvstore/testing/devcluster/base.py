@@ -361,7 +361,13 @@ class Cluster(ClusterLayout, ABC):
 
     def _connect(self, node_ids: Iterable[int]) -> Client:
         # Use unary RPCs, because a pipelined client makes an extra write to open its retry session.
-        return Client(map(self.endpoint, node_ids), timeout=_CALL_TIMEOUT_S, exactly_once=False, **self.client_options)
+        return Client(
+            map(self.endpoint, node_ids),
+            timeout=_CALL_TIMEOUT_S,
+            shuffle_endpoints=False,
+            exactly_once=False,
+            **self.client_options,
+        )
 
     def _enable_auth(self) -> None:
         """Enable authentication, with a user root that has a certificate and no password. Idempotent."""

@@ -9,7 +9,7 @@ import time
 import pytest
 from kvclient import AsyncClient, LeaseLost, NotFound, Put, RequestRejected
 from kvclient._connection.session.pending import PIPELINED_BYTES_MAX
-from kvclient.api.lease import CancelScope, LeaseDeadline
+from kvclient.api.keep_alive import CancelScope, LeaseDeadline
 from kvclient.types import Event
 
 from tests.api.frontend.helpers import serve

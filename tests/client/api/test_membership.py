@@ -87,11 +87,11 @@ def test_refresh_keeps_proxies_and_drops_departed_members():
         [member_at("a:1"), member_at("b:1"), member_at("learner:1", is_learner=True), member_at("bad:url")]
     )
     assert context.endpoints == ["a:1", "proxy:1", "b:1"]
-    context.preferred_endpoint_index = 2  # the index of "b:1"
+    context.preferred_endpoint = "b:1"
     failover = context.new_failover()
     context.update_endpoints([member_at("b:1")])
     context.update_endpoints([])
-    assert (context.endpoints, context.preferred_endpoint_index) == (["proxy:1", "b:1"], 1)
+    assert (context.endpoints, context.new_failover().endpoint) == (["proxy:1", "b:1"], "b:1")
     assert failover.endpoint in context.endpoints
 
 

@@ -97,16 +97,6 @@ def test_loop_through_a_follower_keeps_one_session_and_reads_open_none(monkeypat
         assert len(sessions_of_clients(cluster)) == 1
 
 
-def test_loop_that_moves_to_the_leader_for_large_values_keeps_one_session(monkeypatch):
-    monkeypatch.setattr("kvclient._connection.context.CONNECT_TIMEOUT_MAX_S", WAIT_S)
-    monkeypatch.setattr("kvclient._connection.session.pipeline.NEXT_ADDRESS_AFTER_S", WAIT_S)
-    with InProcessCluster() as cluster:
-        cli = CliRunner(monkeypatch, KV_ENDPOINTS=cluster.endpoint(cluster.leader() % 3 + 1))
-        for _ in range(5):
-            cli.ok("put", "k", "-", stdin=bytes(100_000))
-        assert len(sessions_of_clients(cluster)) == 1
-
-
 def test_killed_commands_evict_only_each_other(monkeypatch):
     monkeypatch.setattr("kvstore.state.limits.StateLimits.transient_sessions_max", 3)
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from kvclient import AsyncClient, DeadlineExceeded, Put, Unavailable
-from kvclient._connection.failover import BACKOFF_INITIAL_S
+from kvclient._connection.backoff import BACKOFF_INITIAL_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure

@@ -20,7 +20,8 @@ from kvclient import (
     Unavailable,
     UnknownOutcome,
 )
-from kvclient._connection.failover import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Failover, Request, Step, next_step
+from kvclient._connection.backoff import BACKOFF_INITIAL_S, CALLER_PATIENCE_S
+from kvclient._connection.failover import Failover, Request, Step, next_step
 from kvclient._connection.retry import (
     TIMEOUT_MAX_S,
     Cause,
@@ -101,8 +102,8 @@ def steps(failure: Failure, request: Request) -> tuple[Step, ...]:
     return tuple(next_step(failure, request, has_tried_all=each, left_s=1.0) for each in (False, True))
 
 
-def new_failover(first_index: int = 0) -> Failover:
-    return Failover(("a:1", "b:2", "c:3"), first_index=first_index, rng=Random(7))
+def new_failover() -> Failover:
+    return Failover(("a:1", "b:2", "c:3"), rng=Random(7))
 
 
 def last_error(failover: Failover, failure: Failure, request: Request, left_s: float = 0.0) -> KvError:
@@ -187,7 +188,10 @@ NO_LEADER = Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1")
 
 
 def test_first_attempt_goes_to_the_preferred_endpoint():
-    assert [new_failover(index).endpoint for index in (0, 2, 3)] == ["a:1", "c:3", "a:1"]
+    failover = new_failover()
+    for preferred, expected in (("elsewhere:1", "a:1"), ("c:3", "c:3")):
+        failover.move_to(preferred)
+        assert failover.endpoint == expected
 
 
 @pytest.mark.parametrize("kind", Request)
@@ -199,7 +203,7 @@ def test_backoff_starts_once_every_endpoint_has_failed_and_is_exponential_capped
     assert visited[:4] == [("a:1", 3), ("b:2", 2), ("c:3", 1), ("a:1", 1)]
     assert backoffs[:2] == [0.0, 0.0]
     for number, backoff_s in enumerate(backoffs[2:]):
-        longest = min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2 ** (number // 3))
+        longest = min(CALLER_PATIENCE_S, BACKOFF_INITIAL_S * 2 ** (number // 3))
         assert longest / 2 <= backoff_s <= longest
     assert len(set(backoffs[2:])) == 28
     assert failover.on_failure(NO_LEADER, kind, left_s=0.1) <= 0.05, "the last attempt needs time too"
@@ -241,7 +245,7 @@ def test_idempotent_write_stays_in_doubt(last, kind):
 
 @pytest.mark.parametrize("endpoints", [["a:1"], ["a:1", "b:2", "c:3"]])
 def test_server_error_is_retried_once_per_endpoint(endpoints):
-    failover, failure = Failover(endpoints, first_index=0, rng=Random(7)), Failure(Code.INTERNAL, "", "a:1")
+    failover, failure = Failover(endpoints, rng=Random(7)), Failure(Code.INTERNAL, "", "a:1")
     for _ in endpoints[1:]:
         failover.on_failure(failure, Request.READ)
     assert type(last_error(failover, failure, Request.READ, 5.0)) is ServerFailed

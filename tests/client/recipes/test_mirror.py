@@ -23,13 +23,13 @@ def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
     # Keep the mirror from giving up on a slow watch and reading the prefix again.
     monkeypatch.setattr("kvclient.recipes.mirror._WATCH_STALL_TIMEOUT_S", WAIT_S)
     with kv_client.mirror("c/", check_interval=0.01) as mirror:
-        ranges, original = [], calls.rpc.RangeRequest
-        monkeypatch.setattr(calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or original(**fields))
+        ranges, original = [], calls._range_request
+        monkeypatch.setattr(calls, "_range_request", lambda keys: ranges.append(keys) or original(keys))
         revision, written_at = kv_client.put("elsewhere", "").revision, time.monotonic()
         # Wait until the mirror reports that its contents are newer than the write.
         block_until(lambda: time.monotonic() - written_at > mirror.staleness)
         assert mirror.revision == revision
-        assert not any(fields["range_end"] for fields in ranges), "the mirror read only single keys"
+        assert not any(keys.range_end for keys in ranges), "the mirror read only single keys"
 
 
 def test_distrusts_progress_responses_of_old_etcd_releases():

@@ -38,7 +38,6 @@ from kvclient.model.results import PutResult
 
 QUEUED_CALLS_MAX: Final = 100_000
 BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2 MiB
-LARGE_WRITE_BYTES: Final = 10_000  # anything smaller costs a link about as little as a TLS handshake does
 DEADLINE_RESOLUTION_S: Final = 0.01
 
 # A global is faster to look up than a member of an enum.
@@ -117,12 +116,6 @@ class SessionEngine:
     def has_queued_calls(self) -> bool:
         """Whether `take_batch` has anything to do."""
         return bool(self._queue or self._writes.retries or self._backoff.calls)
-
-    @property
-    def has_large_write_queued(self) -> bool:
-        """Whether a write of at least `LARGE_WRITE_BYTES` is waiting to be sent or resent."""
-        calls = (*self._writes.retries, *self._queue)
-        return any(call.size_bytes >= LARGE_WRITE_BYTES and not call.is_read for call in calls)
 
     @property
     def needs_stream(self) -> bool:

@@ -12,7 +12,10 @@ from typing import Any, Final
 
 from kvproto.session_pb2 import GetResults, Opened
 
-from kvclient._connection.failover import WRITE_RETRY_MARGIN_S, backoff_delay_s
+from kvclient._connection.backoff import (
+    backoff_delay_s,
+)
+from kvclient._connection.failover import WRITE_RETRY_MARGIN_S
 from kvclient._connection.session.pending import Kind, PendingCall, State
 from kvclient.model.results import KeyValue
 

@@ -4,8 +4,7 @@ A batch is sent after the other tasks of the current loop iteration have run, so
 no task or timer of their own: one timer tracks the earliest deadline.
 
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
-its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream. Large writes
-wait briefly for the switch: through a follower they would cross its link twice, and again if they had to be resent.
+its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
 
 Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. A slow
 attempt therefore continues while the next endpoint is tried, and the first to succeed is used.
@@ -25,7 +24,7 @@ from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import LeaderHints
 from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
-from kvclient._connection.pool import NEXT_ADDRESS_AFTER_S, ConnectionPool
+from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.process import start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
@@ -60,7 +59,6 @@ class Pipeline:
         )
         self._stream: _SessionStream | None = None  # active, or still opening
         self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
-        self._first_stream: _SessionStream | None = None  # a transient client's, after it has switched
         self._slow_opens: dict[str, _SessionStream] = {}  # earlier attempts to open a new session, by endpoint
         self._reconnect: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -97,7 +95,7 @@ class Pipeline:
         if stream is None:
             if self._reconnect is None and engine.needs_stream:
                 self._stream = self._open(self._failover.endpoint)
-        elif self._leader_stream is None or not self._leader_stream.is_awaited:
+        else:
             while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
                 stream.send(batch)
             if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
@@ -116,11 +114,8 @@ class Pipeline:
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
         if self._context.is_transient and self._engine.is_idle and self._stream is not None:
-            for stream in filter(None, (self._first_stream, self._stream)):
-                self._closing_tasks.add(start_task(stream.finish(self._context.connect_timeout_s)))
-            self._first_stream = self._stream = None
-        if self._first_stream is not None:
-            self._drop(self._first_stream)
+            self._closing_tasks.add(start_task(self._stream.finish(self._context.connect_timeout_s)))
+            self._stream = None
         self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint, cause=Cause.CLIENT_CLOSED))
         if self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
@@ -153,6 +148,8 @@ class Pipeline:
             self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
             if stream is self._stream:  # a change of the cluster id drops all streams
                 self._activate(stream, batch)
+                # Only the session moves on to the leader. Watches and renewals stay spread over the nodes.
+                self._context.preferred_endpoint = stream.endpoint
         self._advance()
 
     def on_batch(self, stream: "_SessionStream", batch: ServerBatch) -> None:
@@ -225,7 +222,6 @@ class Pipeline:
         self._reconnect = None
         self._has_connected = True
         self._failover.on_connected(stream.endpoint)
-        self._context.preferred_endpoint_index = self._failover.index
         self._engine.on_opened(
             first.opened, endpoint=stream.endpoint, stall_timeout_s=stream.stall_timeout_s, now=self.loop.time()
         )
@@ -238,19 +234,8 @@ class Pipeline:
             return
         addresses = self._context.allowed_addresses(leader.client_urls)
         target = self._hints.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
-        if target is None:
-            return
-        if self._engine.has_large_write_queued:
+        if target is not None and not self._context.is_transient:  # one command does not repay a second connection
             self._leader_stream = self._open(target)
-            self._leader_stream.is_awaited = True
-            self.loop.call_later(NEXT_ADDRESS_AFTER_S, self._stop_awaiting, self._leader_stream)
-        elif not self._context.is_transient:  # one small write does not repay a second connection
-            self._leader_stream = self._open(target)
-
-    def _stop_awaiting(self, stream: "_SessionStream") -> None:
-        stream.is_awaited = False
-        if stream is self._leader_stream:
-            self._advance()
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
         self._hints.mark_bad_leader_address(stream.endpoint, self.loop.time())
@@ -275,10 +260,7 @@ class Pipeline:
         self._leader_stream = None
         assert old is not None, "no stream to switch from"
         assert stream.first_batch is not None, "the new stream is not open"
-        if self._context.is_transient and self._first_stream is None and self._engine.is_idle:
-            self._first_stream = old  # the next command starts on that node, which deletes only sessions that end there
-        else:
-            self._drop(old)
+        self._drop(old)
         self._engine.on_stream_lost(failure=None, now=self.loop.time())
         self._activate(stream, stream.first_batch)
 
@@ -319,7 +301,7 @@ class Pipeline:
             assert self._stream is not None, "the engine is open without a stream"
             self._stalls += reason is DisconnectReason.STALLED
             failure = Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)
-            self._fail_over(self._stream.discard_suspect_token_or_connection(failure))
+            self._fail_over(self._stream.report_to_pool(failure))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
             self._switch_to(self._leader_stream)
         self._resolve_futures()
@@ -330,6 +312,7 @@ class Pipeline:
     def _resolve_futures(self) -> None:
         if results := self._engine.take_results():
             self._stalls = 0
+            self._pool.on_served(self._engine.endpoint)
         for call, result in results:
             future = call.future
             if not future.done():
@@ -368,7 +351,6 @@ class _SessionStream:
         self.endpoint = endpoint
         self.stall_timeout_s = stall_timeout_s
         self.has_timed_out = False  # before the session was open
-        self.is_awaited = False  # whether the queued calls wait for this stream instead of using the current one
         self.first_batch: ServerBatch | None = None
         self._pipeline = pipeline
         self._pool = pool
@@ -383,13 +365,9 @@ class _SessionStream:
     def send(self, batch: ClientBatch) -> None:
         self._rpc.send(batch.SerializeToString())
 
-    def discard_suspect_token_or_connection(self, failure: Failure) -> Failure:
-        """Discard the auth token or the connection if it may have caused `failure`.
-
-        Returns:
-            The failure, which is made retryable if a stale token caused it.
-        """
-        return self._pool.discard_suspect_token_or_connection(self._rpc, failure)
+    def report_to_pool(self, failure: Failure) -> Failure:
+        """Pass a failure of this stream through `ConnectionPool.on_failure`."""
+        return self._pool.on_failure(self._rpc, failure)
 
     async def finish(self, timeout_s: float) -> None:
         """Half-close the RPC, and give the server `timeout_s` to note that before the connection goes."""
@@ -420,7 +398,7 @@ class _SessionStream:
                 status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
-            self._pipeline.on_failure(self, self.discard_suspect_token_or_connection(status))
+            self._pipeline.on_failure(self, self.report_to_pool(status))
 
     def _check_opened(self, is_new_session: bool) -> None:
         if self.first_batch is not None:

@@ -18,11 +18,11 @@ def command_on_a_follower(cluster: FaultyCluster) -> AsyncClient:
     return client
 
 
-@pytest.mark.parametrize(("value_bytes", "limit_s"), [(100, 0.1), (100_000, 0.35)])
-async def test_unreachable_leader_delays_only_a_large_write(value_bytes: int, limit_s: float, tmp_path: Path) -> None:
+@pytest.mark.parametrize("value_bytes", [100, 100_000])
+async def test_unreachable_leader_delays_no_write(value_bytes: int, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
         with cluster.network.cut([(cluster.network.outside, cluster.machine(cluster.leader))]):
-            await command_on_a_follower(cluster).put("k", bytes(value_bytes), timeout=limit_s)
+            await command_on_a_follower(cluster).put("k", bytes(value_bytes), timeout=0.1)
 
 
 @pytest.mark.parametrize(("fault", "limit_s"), [("frozen", 1.5), ("cut off", 3), ("cannot forward", 1.5)])

@@ -1,0 +1,65 @@
+"""How long a client waits after failures, without I/O.
+
+Each request pauses between its attempts. Dials cost a server far more than attempts do, so each endpoint also has a
+`DialBackoff`, which all requests of the client share, as in gRPC's connection backoff
+(https://github.com/grpc/grpc/blob/master/doc/connection-backoff.md).
+
+Both waits are limited by the request's *patience*, the longest pause that it can afford. A caller that is waiting has
+little patience, a running watch has much, and the patience of a renewal shrinks as its lease runs out.
+"""
+
+import math
+from random import Random
+from typing import Final
+
+BACKOFF_INITIAL_S: Final = 0.02
+CALLER_PATIENCE_S: Final = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
+BACKGROUND_PATIENCE_S: Final = 2.0
+
+_DOUBLINGS_MAX: Final = 10  # enough to exceed any patience
+
+
+def backoff_delay_s(rng: Random, retries: int, patience_s: float = CALLER_PATIENCE_S) -> float:
+    """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
+    return rng.uniform(0.5, 1.0) * min(patience_s, BACKOFF_INITIAL_S * 2.0 ** min(retries, _DOUBLINGS_MAX))
+
+
+def restart_delay_s(rng: Random) -> float:
+    """Return the pause before a background task starts over, after one of its calls has failed."""
+    return rng.uniform(BACKOFF_INITIAL_S, BACKGROUND_PATIENCE_S / 2)
+
+
+class DialBackoff:
+    """Spaces out the dials of an endpoint that is failing. The interval doubles until the endpoint serves a request."""
+
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
+        self._intervals = 0
+        self._started_at = -math.inf
+        self._jitter = 1.0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether an interval has started since the last `reset`."""
+        return self._intervals > 0
+
+    def start_interval(self, now: float) -> None:
+        """Start the wait for the next dial."""
+        self._intervals += 1
+        self._started_at = now
+        self._jitter = self._rng.uniform(0.8, 1.2)
+
+    def reset(self) -> None:
+        """Allow a dial at once, and make the next interval the shortest."""
+        self._intervals = 0
+        self._started_at = -math.inf
+
+    def is_over(self, now: float, *, patience_s: float, endpoint_count: int) -> bool:
+        """Return whether a request with this patience may dial.
+
+        A request pauses for at least half its patience at each endpoint. The longest interval is one such round, so any
+        number of requests together dial about as often as one of them would.
+        """
+        doubled_s = CALLER_PATIENCE_S * 2.0 ** min(self._intervals - 1, _DOUBLINGS_MAX)
+        interval_s = endpoint_count * min(doubled_s, patience_s / 2)
+        return now >= self._started_at + self._jitter * interval_s

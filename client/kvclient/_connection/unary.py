@@ -1,0 +1,172 @@
+"""Sends one call as a unary RPC, to one endpoint after another until it is answered.
+
+A call that is safe to repeat is *hedged*: a slow attempt keeps running beside the next, and the first answer counts.
+"""
+
+import asyncio
+import math
+from typing import Generic, NamedTuple, TypeVar
+
+from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
+
+from kvclient._connection.calls import REQUIRE_LEADER, Call
+from kvclient._connection.clock import monotonic
+from kvclient._connection.context import remaining_s
+from kvclient._connection.failover import Request
+from kvclient._connection.grpc import Metadata, Stream
+from kvclient._connection.pool import ConnectionPool, timeout_header
+from kvclient._connection.retry import Failure, is_stale_token
+from kvclient.errors import Code
+
+T = TypeVar("T")
+
+
+class Answer(NamedTuple, Generic[T]):
+    """The outcome of a successful attempt."""
+
+    result: T
+    cluster_id: int
+    stream: Stream
+
+
+class UnaryCall(Generic[T]):
+    """The attempts of one call. `ConnectionManager.run_unary` describes the arguments."""
+
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        call: Call[T],
+        timeout_s: float,
+        *,
+        cluster_id: int = 0,
+        is_idempotent: bool = False,
+        patience_s: float | None = None,
+    ) -> None:
+        self._pool = pool
+        self._context = pool.context
+        self._call = call
+        self._deadline = monotonic() + timeout_s
+        self._cluster_id = cluster_id
+        self._patience_s = patience_s
+        write = Request.IDEMPOTENT_WRITE if is_idempotent else Request.WRITE
+        self._request = Request.READ if call.is_read else write
+        self._failover = self._context.new_failover()
+        self._hedged_attempts: set[asyncio.Task[Answer[T] | Failure]] = set()
+        self._streams: set[Stream] = set()  # of the attempts that have not failed
+
+    async def run(self) -> Answer[T]:
+        """Try the endpoints in turn, as long as that is safe and time is left. Raises `KvError` otherwise."""
+        try:
+            outcome = await self._next_outcome()
+            while isinstance(outcome, Failure):
+                await self._prepare_retry(outcome)
+                outcome = await self._next_outcome()
+            self._accept(outcome)
+            return outcome
+        finally:
+            self._context.preferred_endpoint = self._failover.endpoint
+            await self._cancel_hedged_attempts()
+
+    async def run_on(self, endpoint: str) -> T | Failure:
+        """Send the call to this endpoint only. If the auth token is stale, log in again and retry once."""
+        outcome = await self._attempt(endpoint, can_fail_over=False)
+        if isinstance(outcome, Failure) and is_stale_token(outcome):
+            outcome = await self._attempt(endpoint, can_fail_over=False)
+        return outcome if isinstance(outcome, Failure) else outcome.result
+
+    async def _prepare_retry(self, failure: Failure) -> None:
+        """Wait for the turn of the next endpoint, or raise the error that ends the call."""
+        self._context.cluster.record_and_check_id(failure.new_cluster_id, endpoint=failure.endpoint)
+        pause_s = self._failover.on_failure(failure, self._request, left_s=self._left_s(), patience_s=self._patience_s)
+        await self._pool.pause(pause_s, self._failover)
+
+    def _accept(self, answer: Answer[T]) -> None:
+        """Note which endpoint and which cluster have answered. Raises `ClusterChanged` for a read from another one."""
+        endpoint = answer.stream.connection.endpoint
+        self._failover.move_to(endpoint)
+        if self._call.needs_leader:
+            self._pool.on_served(endpoint)
+            # etcd ignores the cluster id in the metadata, so check it here. It is too late to refuse a write.
+            expected = self._cluster_id if self._call.is_read else 0
+            self._context.cluster.record_and_check_id(answer.cluster_id, endpoint=endpoint, expected=expected)
+
+    def _left_s(self) -> float:
+        return remaining_s(self._deadline, monotonic())
+
+    # Hedging
+
+    async def _next_outcome(self) -> Answer[T] | Failure:
+        """Make an attempt at the next endpoint. Return its outcome, or that of an earlier attempt that ends first."""
+        endpoint = self._failover.endpoint
+        can_hedge = self._request is not Request.WRITE and len(self._context.endpoints) > 1
+        if not can_hedge and not self._hedged_attempts:
+            return await self._attempt(endpoint)
+        self._hedged_attempts.add(asyncio.create_task(self._attempt(endpoint)))
+        finished = await self._wait_for_attempts(self._left_s() / self._failover.untried_count)
+        if not finished:
+            return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
+        attempt = min(finished, key=lambda attempt: isinstance(attempt.result(), Failure))  # prefers an answer
+        self._hedged_attempts.remove(attempt)
+        return attempt.result()
+
+    async def _wait_for_attempts(self, timeout_s: float) -> "set[asyncio.Task[Answer[T] | Failure]]":
+        """Return the first attempts to finish, or none after the timeout, which a moving message extends."""
+        wait_s = timeout_s
+        while wait_s > 0:
+            finished, _ = await asyncio.wait(self._hedged_attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            if finished:
+                return finished
+            advanced_at = max((stream.advanced_at for stream in self._streams), default=-math.inf)
+            wait_s = advanced_at + min(self._context.stall_timeout_s, timeout_s) - self._pool.loop.time()
+        return set()
+
+    async def _cancel_hedged_attempts(self) -> None:
+        for attempt in self._hedged_attempts:
+            attempt.cancel()
+        await asyncio.gather(*self._hedged_attempts, return_exceptions=True)
+
+    # One attempt
+
+    async def _attempt(self, endpoint: str, *, can_fail_over: bool = True) -> Answer[T] | Failure:
+        stream = await self._open(endpoint, can_fail_over=can_fail_over)
+        if isinstance(stream, Failure):
+            return stream
+        self._streams.add(stream)
+        response = await self._exchange(stream)
+        if isinstance(response, Failure):
+            self._streams.remove(stream)
+            return self._pool.on_failure(stream, response)
+        try:
+            return Answer(self._call.decode(response), _parse_cluster_id(self._call, response), stream)
+        except ValueError as error:  # INTERNAL leaves a write's outcome unknown
+            return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+
+    async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:
+        return await self._pool.open(
+            endpoint,
+            self._call.method,
+            self._metadata(),
+            is_safe_to_retry=can_fail_over and self._request is not Request.WRITE,
+            timeout_s=self._left_s(),
+            can_fail_over=can_fail_over,
+            patience_s=self._patience_s,
+        )
+
+    def _metadata(self) -> Metadata:
+        metadata = [timeout_header(self._left_s())]
+        if self._call.needs_leader:
+            metadata += REQUIRE_LEADER
+        if self._call.wants_error_details:
+            metadata.append(("kvstore-error-details", "true"))
+        if self._cluster_id:
+            metadata.append(("kvstore-cluster-id", f"{self._cluster_id:x}"))
+        return metadata
+
+    async def _exchange(self, stream: Stream) -> bytes | Failure:
+        return await stream.call(self._call.request.SerializeToString(), self._left_s())
+
+
+def _parse_cluster_id(call: Call[T], response: bytes) -> int:
+    """Return the cluster id in a response, or 0 if even a node without a leader could have sent it."""
+    # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so it can parse them all.
+    return LeaseRevokeResponse.FromString(response).header.cluster_id if call.needs_leader else 0

@@ -1,0 +1,380 @@
+"""Keeps one lease alive in the background, and knows until when it is certain to exist.
+
+A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from the moment
+before it sent the request, and considers the lease lost no later than the server can expire it. A process can still be
+paused right after checking its lease, so resources outside the store must be protected with a fencing token.
+
+A lock, a leadership or a membership is a key on a lease, and someone may delete that key while the lease lives on. The
+key is therefore monitored from the first renewal on. A hold that ends before that pays nothing for it.
+"""
+
+import asyncio
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
+
+from kvclient._connection.backoff import (
+    BACKGROUND_PATIENCE_S,
+    BACKOFF_INITIAL_S,
+    CALLER_PATIENCE_S,
+)
+from kvclient._connection.calls import Call, new_lease_id, revoke_call
+from kvclient._connection.context import remaining_s
+from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
+from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
+from kvclient.api.renewal import KeyMonitor, Renewer, keep_alive_call
+from kvclient.errors import (
+    ClientClosed,
+    ClusterChanged,
+    ClusterChangedLeaseLost,
+    Code,
+    DeadlineExceeded,
+    KvError,
+    LeaseLost,
+    Unavailable,
+    UnknownOutcome,
+)
+from kvclient.model.keys import to_printable
+from kvclient.model.results import KeyValue
+
+RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
+CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
+
+T = TypeVar("T")
+
+# A lease can expire while this machine is suspended, so `clock` must count that time. CLOCK_BOOTTIME on Linux and
+# CLOCK_MONOTONIC on macOS do. `time.monotonic` does so only on Windows.
+_CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
+
+
+class LeaseDeadline:
+    """The earliest time at which a lease can expire, and the time at which to renew it."""
+
+    def __init__(self) -> None:
+        self.expires_at = 0.0
+        self.renew_at = 0.0
+
+    def reset(self, ttl_s: float, *, requested_at: float) -> None:
+        """Restart the TTL from the time the request was sent. A TTL of 0 means that the lease no longer exists."""
+        self.expires_at = requested_at + ttl_s
+        self.renew_at = requested_at + ttl_s / RENEWALS_PER_TTL
+
+
+class CancelScope:
+    """Cancels a block of the current task on demand, the way `asyncio.timeout` does at a deadline."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "CancelScope must be created inside a task"
+        self._task = task
+        self._cancelling = task.cancelling()
+        self._has_exited = False
+        self._was_cancelled = False
+
+    def cancel(self) -> None:
+        """Cancel the task, unless it has already left the scope."""
+        if not self._has_exited:
+            self._was_cancelled = True
+            self._task.cancel()
+
+    async def exit(self, exc_type: type[BaseException] | None) -> bool:
+        """Leave the scope, and return whether `exc_type` is a cancellation that only this scope requested."""
+        self._has_exited = True
+        if not self._was_cancelled:
+            return False
+        is_ours = self._task.uncancel() <= self._cancelling
+        if exc_type is None or not issubclass(exc_type, asyncio.CancelledError):
+            try:
+                await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
+            except asyncio.CancelledError:
+                if not is_ours:
+                    raise
+            return False
+        return is_ours
+
+
+class KeepAlive:
+    """Grants one lease, renews it in the background and detects its loss or that of `key`. Bound to one loop."""
+
+    def __init__(self, connections: ConnectionManager, *, ttl_s: int, lease_id: int = 0) -> None:
+        self.lease_id = lease_id or new_lease_id()
+        self.cluster_id = 0  # the cluster that granted the lease
+        self.ttl_s = ttl_s
+        self.stopped = asyncio.Event()
+        self.key: bytes | None = None  # set by `follow`
+        self._create_revision = 0
+        self._renewer = Renewer(connections, self.lease_id)
+        self._key_monitor: KeyMonitor | None = None
+        self._scopes: WeakSet[CancelScope] = WeakSet()
+        self._was_released = False
+        self._was_given_up = False  # whether the key or the cluster is known to be gone
+        self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
+        # The reason to report if the lease is lost. A failed renewal replaces it.
+        self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
+        self._connections = connections
+        self._deadline = LeaseDeadline()
+        self._revocation: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._pid = os.getpid()
+        self._revocation_wait_deadline = math.inf
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the lease belongs to the process that this one was forked from, which alone renews and revokes it."""
+        return self._pid != os.getpid()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is certain to be alive now. Thread-safe."""
+        return not self.stopped.is_set() and not self.is_inherited and clock() < self._deadline.expires_at
+
+    @property
+    def held_until(self) -> float:
+        """The time on `clock` at which `is_held` ends unless a renewal succeeds, or 0 if it has ended. Thread-safe."""
+        return self._deadline.expires_at if self.is_held else 0.0
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease ended without being released."""
+        return not (self._was_released or self.is_held or self.is_inherited)
+
+    def lease_lost_error(self) -> LeaseLost:
+        """Return an exception that explains why the lease was lost."""
+        failure = self._failure
+        message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
+        # The failure contains a new cluster id if the cluster was replaced, for example by restoring a backup.
+        error_type = ClusterChangedLeaseLost if failure.new_cluster_id else LeaseLost
+        return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
+
+    # Starting
+
+    async def start(self, timeout_s: float, grant: Call[Any] | None = None) -> Any:
+        """Grant the lease and start renewing it. Return the result of `grant`, an idempotent call that grants it."""
+        deadline = clock() + timeout_s
+        while True:
+            result = await self._grant(grant, deadline)
+            if clock() < self._deadline.expires_at - self.ttl_s / 2:  # the rest is enough for an equally slow renewal
+                break
+            await self._confirm(deadline)
+            if self.is_held:
+                break
+        self.cluster_id = self._connections.context.cluster.id
+        self._is_in_doubt = False
+        self._start_renewing()
+        return result
+
+    async def recover(self) -> "KeepAlive | None":
+        """Wait until the cluster answers, and return a new `KeepAlive` for this lost lease if it still exists.
+
+        Time without a leader counts for the client but not for the cluster, so a lease usually survives an outage.
+
+        Raises:
+            KvError: If the cluster rejects a renewal, was replaced, or fails again.
+        """
+        if self._was_given_up or self._task is None:
+            return None
+        with closing(self._renewer):
+            ttl_s = await self._renewer.renew(TIMEOUT_MAX_S, cluster_id=self.cluster_id, patience_s=self._patience_s)
+        if not ttl_s:
+            return None
+        successor = KeepAlive(self._connections, ttl_s=self.ttl_s, lease_id=self.lease_id)
+        successor.cluster_id = self.cluster_id
+        await successor._confirm(clock() + self.ttl_s)  # the first renewal may have been requested long ago
+        successor._start_renewing()
+        return successor
+
+    async def _grant(self, grant: Call[Any] | None, deadline: float) -> Any:
+        requested_at = clock()
+        left_s = remaining_s(deadline, requested_at)
+        result = None
+        was_in_doubt = self._is_in_doubt
+        self._is_in_doubt = True
+        try:
+            if grant is None:
+                self.ttl_s = await self._connections.grant_lease(self.lease_id, self.ttl_s, left_s)
+            else:
+                result = await self._connections.run(grant, left_s, is_idempotent=True)
+        except Unavailable:  # certainly not applied
+            self._is_in_doubt = was_in_doubt
+            raise
+        self._deadline.reset(self.ttl_s, requested_at=requested_at)
+        return result
+
+    async def _confirm(self, deadline: float) -> None:
+        """Renew the lease once, before anyone relies on it."""
+        requested_at = clock()
+        call = keep_alive_call(self.lease_id)
+        ttl_s = await self._connections.run_unary(call, remaining_s(deadline, requested_at), cluster_id=self.cluster_id)
+        self._deadline.reset(ttl_s, requested_at=requested_at)
+
+    def _start_renewing(self) -> None:
+        self._task = self._connections.spawn(self._renew_loop())
+        self._task.add_done_callback(self._on_renewal_ended)  # runs even if the task is cancelled before it starts
+        self._connections.context.cluster.id_change_listeners.add(self._on_cluster_changed)
+
+    # The key
+
+    def follow(self, key: bytes, *, create_revision: int = 0) -> None:
+        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision."""
+        self.key = key
+        self._create_revision = create_revision
+        self._key_monitor = KeyMonitor(
+            self._connections,
+            self._renewer,
+            key,
+            cluster_id=self.cluster_id,
+            timeout_s=self.ttl_s,
+            on_version=self._check_key,
+        )
+
+    def _check_key(self, kv: KeyValue | None) -> None:
+        if kv is None or kv.lease != self.lease_id or self._create_revision not in (0, kv.create_revision):
+            self.lose_key()
+
+    def lose_key(self) -> None:
+        """Give up the lease because its key is gone. It is no longer renewed, and `stop` revokes it."""
+        assert self.key is not None, "only a key that is followed can be lost"
+        if not self.stopped.is_set():
+            message = f"expired or revoked, or its key {to_printable(self.key)} was deleted or replaced"
+            self._give_up(Failure(Code.NOT_FOUND, message, self._failure.endpoint))
+
+    # Stopping
+
+    async def stop(self, timeout_s: float) -> None:
+        """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
+
+        Cancellation does not interrupt the revocation, and a second call waits for the same one.
+        """
+        if self.is_inherited:
+            return
+        self._was_released |= self.is_held or self._is_in_doubt
+        if self.is_lost:  # after a pause, the caller can notice that before the renewals do
+            self._mark_lost()
+        may_exist = clock() < self._deadline.expires_at or self._is_in_doubt
+        if may_exist and self._revocation is None:
+            with suppress(ClientClosed):
+                self._revocation = self._connections.spawn(self._revoke(timeout_s))
+        self.stopped.set()
+        if self._task is not None:
+            self._task.cancel()
+        if self._revocation is not None:
+            await asyncio.wait([self._revocation], timeout=min(timeout_s, self._revocation_wait_deadline - clock()))
+
+    def limit_revocation_wait(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
+        """Let `stop` wait for the revocation until `deadline`, and only briefly if `exc_type` is an interrupt."""
+        if exc_type is not None and not issubclass(exc_type, Exception):
+            deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
+        self._revocation_wait_deadline = deadline
+
+    async def _revoke(self, timeout_s: float) -> None:
+        """Retry the revocation for one TTL, so that an abandoned lock does not block others once an outage is over."""
+        deadline = clock() + self.ttl_s
+        # A task stores its exception, whose traceback would keep the connections from being garbage-collected.
+        with suppress(KvError, asyncio.CancelledError):
+            while clock() < deadline:
+                with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
+                    await self._connections.run(revoke_call(self.lease_id), timeout_s, is_idempotent=True)
+                    return
+                await asyncio.sleep(BACKOFF_INITIAL_S)
+
+    # Interrupting the holder
+
+    def enter_scope(self) -> CancelScope:
+        """Cancel the current task if the lease is lost before the task exits the scope."""
+        scope = CancelScope()
+        if self.is_lost:
+            scope.cancel()
+        else:
+            self._scopes.add(scope)
+        return scope
+
+    async def run_while_held(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await `coroutine`. If the lease is lost, cancel the coroutine and raise `LeaseLost`."""
+        scope = self.enter_scope()
+        try:
+            result = await coroutine
+        except BaseException as error:
+            was_interrupted = await scope.exit(type(error))
+            if was_interrupted or isinstance(error, ClusterChanged):
+                raise self.lease_lost_error() from None
+            raise
+        await scope.exit(None)
+        if self.is_lost:
+            raise self.lease_lost_error()
+        return result
+
+    # Renewing
+
+    @property
+    def _patience_s(self) -> float:
+        """The longest pause between attempts to renew. A round of the endpoints then takes at most half the TTL.
+
+        After an outage, the cluster still has the two thirds of the TTL that were left when the outage began.
+        """
+        pauses = max(len(self._connections.context.endpoints), RENEWALS_PER_TTL)
+        return min(BACKGROUND_PATIENCE_S, self.ttl_s / 2 / pauses)
+
+    async def _renew_loop(self) -> None:
+        with suppress(asyncio.CancelledError, ClientClosed):  # for the same reason as in `_revoke`
+            while self.is_held:
+                wait_s = self._deadline.renew_at - clock()
+                if wait_s > 0:
+                    await asyncio.sleep(min(CLOCK_CHECK_S, wait_s))
+                    continue
+                if self._key_monitor is not None:
+                    self._key_monitor.before_renewal()
+                await self._renew()
+                if self._key_monitor is not None:
+                    self._key_monitor.after_renewal()
+
+    async def _renew(self) -> None:
+        requested_at = clock()
+        left_s = remaining_s(self._deadline.expires_at, requested_at)
+        try:
+            ttl_s = await self._renewer.renew(left_s, cluster_id=self.cluster_id, patience_s=self._patience_s)
+        except ClusterChanged:
+            self._deadline.reset(0, requested_at=requested_at)  # `_on_cluster_changed` has recorded the reason
+        except KvError as error:  # a rejection, or the TTL is about to run out
+            self._failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
+            left_s = self._deadline.expires_at - clock()
+            await asyncio.sleep(min(CALLER_PATIENCE_S, left_s))
+        else:
+            if self.is_held:  # a late answer must not undo a loss that a caller may have seen
+                self._deadline.reset(ttl_s, requested_at=requested_at)
+            if not ttl_s:
+                self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
+
+    # Losing the lease
+
+    def _on_renewal_ended(self, _task: object) -> None:
+        self._connections.context.cluster.id_change_listeners.discard(self._on_cluster_changed)
+        self._renewer.close()
+        if self._key_monitor is not None:
+            self._key_monitor.close()
+            self._key_monitor = None  # it refers back to this object
+        self._mark_lost()
+
+    def _on_cluster_changed(self, failure: Failure) -> None:
+        """Give up the lease: the cluster was replaced or restored, so the data that the lease guarded may be lost."""
+        self._deadline.reset(0, requested_at=clock())  # there is nothing to revoke
+        self._give_up(failure)
+
+    def _give_up(self, failure: Failure) -> None:
+        assert self._task is not None, "a loss is detected only after the task has started"
+        self._failure = failure
+        self._was_given_up = True
+        self._task.cancel()
+        self._mark_lost()
+
+    def _mark_lost(self) -> None:
+        if not self.stopped.is_set() and not self.is_inherited:
+            self.stopped.set()
+            for scope in self._scopes:
+                scope.cancel()

@@ -376,7 +376,8 @@ class AsyncClient(Generic[V]):
         try:
             return [self._decode(kv) for kv in kvs]  # copies each entry at most once
         except UndecodableValue:
-            return [kv and decode_entry(self._values, calls.strip_namespace(kv, self.prefix)) for kv in kvs]
+            entries = (kv and calls.strip_namespace(kv, self.prefix) for kv in kvs)
+            return [None if kv is None else decode_entry(self._values, kv) for kv in entries]
 
     async def _get_many_from_node(
         self, stored_keys: list[bytes], revision: int, deadline: float, *, serializable: bool

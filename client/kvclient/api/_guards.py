@@ -88,30 +88,34 @@ class NewKeyGuard:
     """Adds the conditions that a range has gained no permanent key since `revision`.
 
     Call `add_key` for each key of that revision in order, and then `finish`. A *gap* is the range between two
-    neighboring permanent keys. A gap with leased keys gets its own condition; one covers all between two such gaps.
+    neighboring permanent keys. A gap with leased keys gets its own condition; the keys between two such gaps share
+    one, which even a new leased key breaks.
+
+    Args:
+        leased_gaps: The starts of the gaps in which leased keys have been seen, to which this adds. The attempts of a
+            plan share the set, because a lock that is free at `revision` may well be taken again before the commit.
     """
 
-    def __init__(self, guards: Guards, keys: KeyRange, revision: int) -> None:
+    def __init__(self, guards: Guards, keys: KeyRange, revision: int, leased_gaps: set[bytes]) -> None:
         self._guards = guards
         self._revision = revision
         self._end = keys.range_end
         self._unguarded_start = keys.key
         self._gap_start = keys.key
-        self._gap_has_lease = False
+        self._leased_gaps = leased_gaps
 
     def add_key(self, key: bytes, *, is_leased: bool) -> None:
         """Note the next key."""
         if is_leased:
-            self._gap_has_lease = True
+            self._leased_gaps.add(self._gap_start)
             return
-        if self._gap_has_lease:
+        if self._gap_start in self._leased_gaps:
             self._guard_up_to(key)
         self._gap_start = key + b"\0"
-        self._gap_has_lease = False
 
     def finish(self) -> None:
         """Guard the rest of the range."""
-        if self._gap_has_lease:
+        if self._gap_start in self._leased_gaps:
             self._guard_up_to(self._end)
         else:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._end), self._revision)
@@ -119,7 +123,8 @@ class NewKeyGuard:
     def _guard_up_to(self, gap_end: bytes) -> None:
         if self._unguarded_start < self._gap_start:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._gap_start), self._revision)
-        self._guards.require_no_permanent_key(KeyRange(self._gap_start, gap_end))
+        if self._gap_start != gap_end:
+            self._guards.require_no_permanent_key(KeyRange(self._gap_start, gap_end))
         self._unguarded_start = gap_end
 
 

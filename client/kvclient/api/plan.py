@@ -216,6 +216,7 @@ class Planner:
         self._compare = compare
         self._scope = scope
         self._overwrites = overwrites
+        self._leased_gaps: set[bytes] = set()
 
     async def run(self, base_revision: int | None, *, dry_run: bool, atomic: bool) -> Plan:
         """Plan at a revision, by default the current one, and commit. See `Client.rollback`."""
@@ -244,7 +245,7 @@ class Planner:
         writes = []
         leased_keys = []
         guards = Guards()
-        new_keys = NewKeyGuard(guards, self._scope, revision) if self._scope.range_end else None
+        new_keys = NewKeyGuard(guards, self._scope, revision, self._leased_gaps) if self._scope.range_end else None
         async for item in self._compare(revision):
             if new_keys and item.old:
                 new_keys.add_key(self._reader.namespace + item.key, is_leased=bool(item.old.lease))

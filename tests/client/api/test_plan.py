@@ -82,6 +82,18 @@ def test_a_lock_that_is_taken_at_the_last_moment_stops_nothing(client, races):
     assert contents(client) == {"a/k": "1", "a/lock": "held"}
 
 
+def test_locks_that_keep_coming_and_going_stop_a_plan_at_most_once_each(client, races):
+    async def swap_locks(other):
+        was_held = (await other.delete("a/1/lock")).deleted
+        await other.delete("a/2/lock")
+        await other.put("a/2/lock" if was_held else "a/1/lock", "held", ttl=600)
+
+    client.put_many({"a/1": "old", "a/2": "old"})
+    races += [swap_locks] * 4
+    assert client.put_many({"a/1": "new", "a/2": "new"}, prune="a/").revision
+    assert races
+
+
 def test_without_a_preview_a_busy_key_is_overwritten_but_keeps_a_lease(client, races):
     races += [lambda other: other.put("k", "theirs")] * 2
     client.put_many({"k": "1"})

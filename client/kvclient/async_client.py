@@ -27,7 +27,7 @@ from kvclient.api.history import Change, Diff, History, Moment, parse_moment, to
 from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, list_call, time_to_live_call
 from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.plan import KeyReader, Plan, decode_plan, put_many
-from kvclient.api.renewal import keep_alive_call
+from kvclient.api.renewal import renew_once
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
@@ -832,7 +832,9 @@ class AsyncClient(Generic[V]):
 
     async def renew_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
-        return await self._run_unary(keep_alive_call(to_lease_id(lease)), timeout, cluster_id=self._context.cluster.id)
+        timeout_s = self._context.timeout_or_default(timeout)
+        renewal = renew_once(self._connections, to_lease_id(lease), timeout_s, cluster_id=self._context.cluster.id)
+        return await self._dispatcher.run_on_loop(renewal)
 
     async def revoke_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Revoke a lease and delete its keys atomically. Return the store's revision afterwards.
@@ -940,8 +942,8 @@ class AsyncClient(Generic[V]):
         result: T = await self._dispatcher.run_pipelined(PendingCall.from_call(call), timeout)
         return result
 
-    async def _run_unary(self, call: Call[T], timeout: Duration | None, *, cluster_id: int = 0) -> T:
-        return await self._dispatcher.run_on_loop(self._connections.run_unary(call, timeout, cluster_id=cluster_id))
+    async def _run_unary(self, call: Call[T], timeout: Duration | None) -> T:
+        return await self._dispatcher.run_on_loop(self._connections.run_unary(call, timeout))
 
     async def _resolve(self, moment: Moment, timeout: Duration | None) -> tuple[int, Duration | None]:
         """Return the revision of a moment, and what looking it up has left of `timeout`."""

@@ -28,7 +28,7 @@ from kvclient._connection.calls import Call, new_lease_id, revoke_call
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
-from kvclient.api.renewal import KeyMonitor, Renewer, keep_alive_call
+from kvclient.api.renewal import KeyMonitor, Renewer, renew_once
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -210,8 +210,8 @@ class KeepAlive:
     async def _confirm(self, deadline: float) -> None:
         """Renew the lease once, before anyone relies on it."""
         requested_at = clock()
-        call = keep_alive_call(self.lease_id)
-        ttl_s = await self._connections.run_unary(call, remaining_s(deadline, requested_at), cluster_id=self.cluster_id)
+        left_s = remaining_s(deadline, requested_at)
+        ttl_s = await renew_once(self._connections, self.lease_id, left_s, cluster_id=self.cluster_id)
         self._deadline.reset(ttl_s, requested_at=requested_at)
 
     def _start_renewing(self) -> None:

@@ -7,13 +7,13 @@ watch's silence can be trusted. Whenever there is no such watch, a read of the k
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
-from kvclient._connection.backoff import BACKGROUND_PATIENCE_S
+from kvclient._connection.backoff import BACKGROUND_PATIENCE_S, CALLER_PATIENCE_S
 from kvclient._connection.calls import REQUIRE_LEADER, Call, range_
 from kvclient._connection.grpc import Connection, Metadata, Stream
 from kvclient._connection.manager import ConnectionManager
@@ -26,10 +26,15 @@ from kvclient.model.keys import single_key
 from kvclient.model.results import KeyValue
 
 
-def keep_alive_call(lease_id: int) -> Call[int]:
-    """Build a call that renews a lease and returns its TTL, or 0 if it does not exist."""
-    # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
-    # It counts as a read because it is safe to repeat.
+async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: float, *, cluster_id: int) -> int:
+    """Renew a lease for a caller that is waiting. Return its TTL in seconds, or 0 if it does not exist."""
+    # A unary call would end its side of the stream, upon which etcd's gRPC proxy drops the renewal.
+    with closing(Renewer(connections, lease_id)) as renewer:
+        return await renewer.renew(timeout_s, cluster_id=cluster_id, patience_s=CALLER_PATIENCE_S)
+
+
+def _keep_alive_call(lease_id: int) -> Call[int]:
+    """Build one exchange of a LeaseKeepAlive stream. It counts as a read because it is safe to repeat."""
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
     method = PATHS["Lease/LeaseKeepAlive"]
     return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
@@ -40,7 +45,7 @@ class Renewer:
 
     def __init__(self, connections: ConnectionManager, lease_id: int) -> None:
         self._connections = connections
-        self._call = keep_alive_call(lease_id)
+        self._call = _keep_alive_call(lease_id)
         self._stream: Stream | None = None
 
     @property
@@ -52,9 +57,13 @@ class Renewer:
         """Return the lease's TTL in seconds, or 0 if it does not exist. Raises `KvError` as any read does."""
         pool = self._connections.pool()
         renewal = _Renewal(pool, self._call, timeout_s, cluster_id=cluster_id, patience_s=patience_s, kept=self._stream)
+        started_at = pool.loop.time()
         answer = await renewal.run()
+        # etcd's gRPC proxy answers only a stream's first request at once, and the others at a slower pace of its own.
+        is_falling_behind = answer.stream is self._stream and pool.loop.time() - started_at > timeout_s / 2
         self._stream = answer.stream
-        if answer.stream.connection.is_crowded:  # thousands of leases must not use up the client's connections
+        # Streams are not kept on a crowded connection, or thousands of leases would use up the client's connections.
+        if is_falling_behind or answer.stream.connection.is_crowded:
             self.close()
         return answer.result
 

@@ -12,6 +12,7 @@ from kvclient._connection.session.pending import PIPELINED_BYTES_MAX
 from kvclient.api.keep_alive import CancelScope, LeaseDeadline
 from kvclient.types import Event
 
+from kvstore.api.lease import LeaseService
 from tests.api.frontend.helpers import serve
 from tests.waiting import until
 
@@ -275,3 +276,18 @@ async def test_lease_for_a_ttl_ends_with_a_value_that_is_too_large_for_a_batch(v
     for _ in range(2):
         await client.put("large", bytes(2 * PIPELINED_BYTES_MAX), ttl=600)
     assert await client.list_leases() == ((await client.get("large")).lease,)
+
+
+@pytest.mark.slow
+async def test_lease_is_kept_through_a_proxy_that_answers_at_its_own_pace(monkeypatch):
+    """etcd's gRPC proxy renews a lease of 2 s every second, and answers the requests that are waiting by then."""
+    keep_alive = LeaseService.keep_alive
+
+    async def keep_alive_in_turns(service, requests, context):
+        async for response in keep_alive(service, requests, context):
+            yield response
+            await asyncio.sleep(1.01)
+
+    monkeypatch.setattr(LeaseService, "keep_alive", keep_alive_in_turns)
+    async with serve() as server, AsyncClient(server.endpoint) as client, client.lease(TTL_S) as lease:
+        assert not await lease.wait_until_lost(timeout=10)

@@ -15,7 +15,7 @@ import psutil
 from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
-from kvstore.net.ports import PORTS_PER_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from kvstore.system import processes
 from kvstore.testing.devcluster.cluster import LocalCluster
@@ -46,6 +46,7 @@ class Cluster(LocalCluster):
         nodes: Initial number of nodes.
         command: The program that each node runs.
         secure: Whether to create certificates, and give them to the nodes.
+        client_tls: Whether only the client ports use TLS, and ask for no certificate.
         flags: Extra flags for every node.
         round_trip_ms: If set, a proxy delays the traffic between nodes by this much.
         sync_delay_ms: If set, the nodes run under strace, which makes every sync take this much longer.
@@ -68,10 +69,16 @@ class Cluster(LocalCluster):
         nodes: int = 3,
         command: Sequence[str] = processes.KV_SERVER,
         secure: bool = False,
+        client_tls: bool = False,
         flags: tuple[str, ...] = (),
         round_trip_ms: int | None = None,
         sync_delay_ms: int | None = None,
     ) -> None:
+        self._client_ca: Path | None = None
+        if client_tls:
+            certs = ensure_certificates(directory / "certs", nodes=[1], users=())
+            flags += (f"--cert-file={certs.node(1).cert}", f"--key-file={certs.node(1).key}")
+            self._client_ca = certs.ca.cert
         port = free_base_port(nodes=nodes)
         super().__init__(
             directory, nodes=nodes, base_port=port, secure=secure, server_command=command, server_flags=flags
@@ -79,22 +86,33 @@ class Cluster(LocalCluster):
         self.key_counts: Counter[bytes] = Counter()
         self._round_trip_ms = round_trip_ms
         self._sync_delay_ms = sync_delay_ms
-        self._proxy: processes.Process | None = None
+        self._proxies: list[processes.Process] = []
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        return {"ca_cert": str(self._client_ca)} if self._client_ca else super().client_options
 
     def start(self) -> None:
         """Start all nodes without waiting for them."""
         if self._round_trip_ms is not None:
             routes = (f"{self._port(i) + _PROXY_PORT_OFFSET}:{self._port(i) + 1}" for i in self.node_ids)
             command = [sys.executable, "-m", "benchmarks.tcp_proxy", str(self._round_trip_ms), *routes]
-            self._proxy = processes.spawn(
-                command, log=self.data_dir / "proxy.log", environment={"PYTHONPATH": str(ROOT)}
-            )
+            proxy = processes.spawn(command, log=self.data_dir / "proxy.log", environment={"PYTHONPATH": str(ROOT)})
+            self._proxies.append(proxy)
         super().start()
+
+    def start_grpc_proxy(self, etcd: str) -> str:
+        """Start `etcd grpc-proxy` in front of all nodes, wait for it, and return its address."""
+        port = free_base_port(nodes=1)
+        address = f"{HOST}:{port}"
+        command = [etcd, "grpc-proxy", "start", f"--endpoints={','.join(self.endpoints)}", f"--listen-addr={address}"]
+        self._proxies.append(processes.spawn(command, log=self.data_dir / f"proxy-{port}.log", environment={}))
+        wait_until(lambda: processes.http_get(address, "/health", timeout_s=1), f"the proxy at {address}")
+        return address
 
     def stop(self, *, timeout_s: float = 0) -> tuple[int, ...]:
         """Stop all processes, by default with SIGKILL."""
-        if self._proxy is not None:
-            processes.stop([self._proxy], timeout_s=0)
+        processes.stop(self._proxies, timeout_s=0)
         return super().stop(timeout_s=timeout_s)
 
     def check_alive(self, node_id: int) -> None:
@@ -130,6 +148,21 @@ class Cluster(LocalCluster):
         for node_id in node_ids or self.node_ids:
             wait_until(partial(try_read, node_id), f"{self.name} node {node_id} to serve")
 
+    def wait_ready(self, node_id: int) -> None:
+        """Wait until a node passes its readiness probe, as an orchestrator does."""
+
+        def is_ready() -> bool:
+            self.check_alive(node_id)
+            return self._get(node_id, "/readyz", _START_TIMEOUT_S) == "ok\n"
+
+        wait_until(is_ready, f"{self.name} node {node_id} to be ready")
+
+    def leader_by_metrics(self) -> int:
+        """Return the leader's id, without the login that `leader` may need. All nodes must be running."""
+        return wait_until(
+            lambda: next((i for i in self.node_ids if self.read_metric(i, "etcd_server_is_leader")), None), "a leader"
+        )
+
     def read_revision(self, node_id: int, *, timeout_s: float = 5.0) -> int:
         """Return a node's current revision. Raise `KvError` if the node is unavailable."""
         with self._connect([node_id], timeout_s) as client:
@@ -140,7 +173,7 @@ class Cluster(LocalCluster):
 
     def read_metric(self, node_id: int, name: str) -> float:
         """Return the value of a Prometheus metric that has no labels."""
-        text = processes.http_get(self.endpoint(node_id), "/metrics", timeout_s=_START_TIMEOUT_S)
+        text = self._get(node_id, "/metrics", _START_TIMEOUT_S)
         (line,) = (line for line in text.splitlines() if line.startswith(f"{name} "))
         return float(line.split()[1])
 
@@ -175,6 +208,12 @@ class Cluster(LocalCluster):
             exactly_once=False,
             **self.client_options,
         )
+
+    def _get(self, node_id: int, path: str, timeout_s: float = 1.0) -> str:
+        if self._client_ca is None:
+            return super()._get(node_id, path, timeout_s)
+        context = ssl.create_default_context(cafile=self._client_ca)
+        return processes.http_get(self.endpoint(node_id), path, timeout_s=timeout_s, tls=context)
 
     def _port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)

@@ -41,6 +41,11 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Kubernetes deleting 2,000 objects": ("apiserver", 2),
     "Write outage after the leader is killed": ("killed-leader", 0),
     "Memory per node with a million keys": ("footprint", 0),
+    "CPU for 500 idle services": ("fleet-500", 0),
+    "CPU for 5,000 idle services": ("fleet-5000", 0),
+    "Their disk writes per node": ("fleet-5000", 1),
+    "Their leases lost in a kill; pause; rolling restart; outage": ("fleet-5000", 5),
+    "The same for 2,000 with TLS and passwords": ("fleet-secure-2000", 5),
 }
 _PLANNED_CONNECTIONS: Final = (1, 12, 384)
 _PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))
@@ -52,6 +57,7 @@ _REASONS_FOR_ETCD: Final = {  # each is listed only if etcd has the better resul
     "Deleting many keys": ("range-delete", 0),
     "Kubernetes with many changes": ("apiserver", 2),
     "Replacing a large node quickly": ("replacement", 0),
+    "Thousands of leases, on disks that wear out": ("fleet-5000", 1),
 }
 _BENCHMARKS: Final = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
 _PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine
@@ -186,6 +192,8 @@ def _format_both_stores(name: str, index: int, results: Mapping[str, Json]) -> l
         return ["", ""]
     row = _find_row(name, index, results)
     ours, theirs = _split_figures(row)
+    if ours == theirs:
+        return [ours, theirs]
     return [f"**{ours}**", theirs] if row.times_better > 1 else [ours, f"**{theirs}**"]
 
 

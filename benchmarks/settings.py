@@ -26,6 +26,8 @@ class Settings:
         value_bytes: Size of each value.
         overload_in_flight: Concurrency levels tried in search of the saturation point.
         overload_factor: The overload benchmark runs at this multiple of the concurrency that saturates the cluster.
+        fleet_divisor: Each fleet is this many times smaller than its name says.
+        fleet_ttl_s: The TTL of a fleet's leases, from which the lengths of its faults follow.
     """
 
     etcd: str = "etcd"
@@ -43,6 +45,8 @@ class Settings:
     value_bytes: int = 256
     overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
     overload_factor: int = 10
+    fleet_divisor: int = 1
+    fleet_ttl_s: int = 10
 
     def client_library_workload(
         self, operation: Literal["put", "get"], *, in_flight: int = 256, keys: int | None = None
@@ -68,4 +72,6 @@ QUICK: Final = Settings(
     flood_s=6.0,
     large_key_count=20_000,
     overload_in_flight=(64, 256, 1024),
+    fleet_divisor=20,
+    fleet_ttl_s=5,
 )

@@ -32,6 +32,8 @@ TINY = Settings(
     large_key_count=1_000,  # size of the large key space
     overload_in_flight=(32, 64),  # concurrency levels tried in search of the one that saturates the cluster
     overload_factor=2,  # the overload benchmark runs at this multiple of that level
+    fleet_divisor=100,
+    fleet_ttl_s=3,
 )
 
 
@@ -55,7 +57,7 @@ def test_benchmark_produces_rows(benchmark, tmp_path: Path) -> None:
         data = benchmark.measure(harness)
     rows = list(benchmark.summarize(json.loads(json.dumps(data))))
     assert rows
-    assert not [row for row in rows if "nan" in row.value]
+    assert not [row for row in rows if "nan" in row.value or "unfinished" in row.value]
 
 
 @pytest.mark.slow

@@ -13,10 +13,10 @@ change of a row is added to the hash by which replicas compare their states. Pas
 hashes.
 """
 
+import bisect
 import json
 import sqlite3
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
@@ -131,6 +131,10 @@ class Auth:
             for name, grants in rows["role"].items()
         }
         self.tokens = {digest: Token(*fields) for digest, fields in rows["token"].items()}
+        # Each principal's tokens as (expiry, digest), sorted. Without this index, a login would scan all tokens.
+        self._tokens_by_expiry: dict[int, list[tuple[int, str]]] = {}
+        for digest, token in self.tokens.items():
+            self._index_token(digest, token)
         self._reset_caches()
 
     def _reset_caches(self) -> None:
@@ -414,23 +418,40 @@ class Auth:
     def _store_token(self, command: StoreToken, principal: int) -> None:
         if not self.is_enabled:
             raise AuthRejected("authentication is not enabled")
-        tokens = self.tokens
-        now_s = command.now_s
+        index = self._tokens_by_expiry
         new_digest = command.token_hash.hex()
-        self._drop_tokens([digest for digest, token in tokens.items() if token.expires_at_s <= now_s])
-        if len(tokens) >= TOKENS_MAX and new_digest not in tokens:
+        self._drop_tokens(list(self._expired_tokens(command.now_s)))
+        if new_digest in self.tokens:
+            self._unindex_token(new_digest, self.tokens[new_digest])
+        elif len(self.tokens) >= TOKENS_MAX:
             # Evict from the user with the most tokens, so that one user's repeated logins lock out nobody else.
-            counts = Counter(token.principal for token in tokens.values())
-            most_used = max(sorted(counts), key=counts.__getitem__)
-            _, oldest = min((token, digest) for digest, token in tokens.items() if token.principal == most_used)
+            most_used = max(sorted(index), key=lambda owner: len(index[owner]))
+            _, oldest = index[most_used][0]
             self._drop_tokens([oldest])
-        tokens[new_digest] = Token(principal, command.expires_at_s)
-        self._write("token", new_digest, tokens[new_digest])
+        token = self.tokens[new_digest] = Token(principal, command.expires_at_s)
+        self._index_token(new_digest, token)
+        self._write("token", new_digest, token)
+
+    def _expired_tokens(self, now_s: int) -> Iterator[str]:
+        for owned in self._tokens_by_expiry.values():
+            for expires_at_s, digest in owned:
+                if expires_at_s > now_s:
+                    break
+                yield digest
 
     def _drop_tokens(self, digests: list[str]) -> None:
         for digest in sorted(digests):
-            del self.tokens[digest]
+            self._unindex_token(digest, self.tokens.pop(digest))
             self._write("token", digest, None)
+
+    def _index_token(self, digest: str, token: Token) -> None:
+        bisect.insort(self._tokens_by_expiry.setdefault(token.principal, []), (token.expires_at_s, digest))
+
+    def _unindex_token(self, digest: str, token: Token) -> None:
+        owned = self._tokens_by_expiry[token.principal]
+        del owned[bisect.bisect_left(owned, (token.expires_at_s, digest))]
+        if not owned:
+            del self._tokens_by_expiry[token.principal]
 
     # Storage
 

@@ -7,6 +7,7 @@ entry that changes users, roles or tokens and needs no permission. `grant` and `
 """
 
 from itertools import product
+from random import Random
 
 import pytest
 from kvproto.command_pb2 import AuthCommand, Entry, Increment, OpenRetrySession, PutBatch, UpdateLeases
@@ -203,6 +204,27 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
     assert set(store.auth.tokens) == {"bb", "04", "05"}
     log_in(store, "bob", b"\xcc", now_s=104)  # tokens last 100 s, so "bb" and "04" have expired
     assert set(store.auth.tokens) == {"05", "cc"}
+
+
+def test_tokens_expire_and_are_evicted_as_a_scan_of_all_would_decide(monkeypatch):
+    monkeypatch.setattr(auth, "TOKENS_MAX", 6)
+    store = store_with_auth()
+    random = Random(0)
+    for step in range(200):
+        token_hash = bytes([random.randrange(16)])
+        now_s = 10 * (step // 2 + random.randrange(8))  # the clocks of nodes differ
+        kept = {digest: token for digest, token in store.auth.tokens.items() if token.expires_at_s > now_s}
+        if len(kept) == 6 and token_hash.hex() not in kept:
+            owners = [token.principal for token in kept.values()]
+            *_, evicted = min((-owners.count(token.principal), token, digest) for digest, token in kept.items())
+            del kept[evicted]
+
+        log_in(store, random.choice(["alice", "bob", "nobody"]), token_hash, now_s=now_s)
+
+        assert store.auth.tokens.keys() == {*kept, token_hash.hex()}
+        if step % 50 == 25:
+            store.commit_to_sqlite()
+            store = crash_and_reopen(store)
 
 
 def test_users_and_roles_are_bounded(monkeypatch):

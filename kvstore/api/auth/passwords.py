@@ -5,6 +5,10 @@ flood of guesses therefore takes at most half a core and the memory of one hash.
 
 Client hosts take turns at the thread. Within a host, the connection with the fewest failed and waiting logins goes
 first, and then the user name with the fewest waiting. Other logins thus wait for a few hashes, not for the whole flood.
+
+A correct password is remembered, and needs no hash the next time. Such a login still waits for those ahead of it, or an
+attacker could tell that every guess which is not answered at once is wrong. But it holds up nobody behind it, so a
+fleet that reconnects logs in all at once.
 """
 
 import asyncio
@@ -12,7 +16,7 @@ import hmac
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
@@ -37,6 +41,7 @@ def hash_password(password: str) -> str:
 class _Login(NamedTuple):
     account: Account
     user: str
+    needs_thread: Callable[[], bool]
     turn: "asyncio.Future[None]"
 
 
@@ -53,37 +58,59 @@ class PasswordChecker:
         self._verified: set[tuple[str | None, bytes]] = set()
 
     @asynccontextmanager
-    async def wait_in_queue(self, account: Account, user: str) -> AsyncIterator[None]:
-        """Wait until the connection may call `hash` or `verify` for `user`. Its account bounds how many wait."""
-        login = _Login(account, user, asyncio.get_running_loop().create_future())
+    async def wait_in_queue(
+        self, account: Account, user: str, *, needs_thread: Callable[[], bool] = lambda: True
+    ) -> AsyncIterator[bool]:
+        """Wait for a turn to call `hash` or `verify` for `user`. The connection's account bounds how many wait.
+
+        Yields:
+            What `needs_thread` returned when the turn came. If False, the turn has already passed to the next login.
+        """
+        login = _Login(account, user, needs_thread, asyncio.get_running_loop().create_future())
         self._waiting.setdefault(account.host, {})[login] = None
         try:
             if self._running is None:
                 self._call_next()
             await login.turn
-            yield
+            yield self._running is login
         finally:
-            logins = self._waiting[account.host]
-            del logins[login]
-            if not logins:
-                del self._waiting[account.host]
+            self._dequeue(login)
             if self._running is login:
                 self._call_next()
 
     def _call_next(self) -> None:
+        """Give the turn to one login after another, until one needs the thread."""
         self._running = None
-        for host, logins in self._waiting.items():
-            if waiting := [login for login in logins if not login.turn.done()]:
-                self._waiting[host] = self._waiting.pop(host)
-                self._running = self._choose(waiting)
-                self._running.turn.set_result(None)
-                return
+        while self._waiting:
+            host = next(iter(self._waiting))
+            logins = self._waiting[host] = self._waiting.pop(host)  # the host moves to the end
+            for login in self._sort(list(logins)):
+                self._dequeue(login)
+                if login.turn.cancelled():
+                    continue
+                login.turn.set_result(None)
+                if login.needs_thread():
+                    self._running = login
+                    return
 
-    def _choose(self, logins: list[_Login]) -> _Login:
+    def _dequeue(self, login: _Login) -> None:
+        logins = self._waiting.get(login.account.host, {})
+        logins.pop(login, None)
+        if not logins:
+            self._waiting.pop(login.account.host, None)
+
+    def _sort(self, logins: list[_Login]) -> list[_Login]:
         by_account = Counter(login.account for login in logins)
         by_user = Counter(login.user for login in logins)
         by_account.update({account: self._failures.get(account, 0) for account in by_account})
-        return min(logins, key=lambda login: (by_account[login.account], by_user[login.user]))
+        return sorted(logins, key=lambda login: (by_account[login.account], by_user[login.user]))
+
+    def is_remembered(self, password_hash: str | None, password: str) -> bool:
+        """Return whether `verify` has found the password correct. Act on this only in a login's turn."""
+        return (password_hash, self._digest(password)) in self._verified
+
+    def _digest(self, password: str) -> bytes:
+        return hmac.digest(self._digest_key, password.encode(), "sha256")
 
     async def hash(self, password: str) -> str:
         """Hash a new password."""
@@ -100,18 +127,13 @@ class PasswordChecker:
         return is_correct
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
-        # Even a remembered password waits its turn. Otherwise an attacker could test guesses without waiting: any
-        # guess that was not answered at once would be wrong.
-        pair = password_hash, hmac.digest(self._digest_key, password.encode(), "sha256")
-        if pair in self._verified:
-            return True
         started_s = time.thread_time()
         if password_hash:
             with suppress(VerificationError):
                 _HASHER.verify(password_hash, password)
                 if len(self._verified) >= _REMEMBERED_PASSWORDS_MAX:
                     self._verified.clear()
-                self._verified.add(pair)
+                self._verified.add((password_hash, self._digest(password)))
                 return True
         else:
             hash_password(password)

@@ -59,8 +59,15 @@ class AuthService(Pipeline):
         A match on stale state is enough: if the password has changed, the state machine refuses to store the token.
         Only a refusal needs a read index, so correct logins do not hold the queue for a round trip each.
         """
+        known = self._backend.store.auth.users.get(request.name) if self._backend.store.auth.is_enabled else None
+
+        def needs_thread() -> bool:
+            return known is None or not self._passwords.is_remembered(known.password_hash, request.password)
+
         # Wait for the password thread first, so that a flood of logins causes no flood of ReadIndex requests.
-        async with self._passwords.wait_in_queue(context.account, request.name):
+        async with self._passwords.wait_in_queue(context.account, request.name, needs_thread=needs_thread) as has_turn:
+            if known is not None and not has_turn:
+                return known
             checked_hashes: set[str | None] = set()
             for is_current in (False, True):
                 if is_current:

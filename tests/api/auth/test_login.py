@@ -145,6 +145,32 @@ async def test_flood_of_guesses_lets_others_log_in():
     await asyncio.gather(*waiting, return_exceptions=True)
 
 
+@pytest.mark.slow
+async def test_crowd_with_one_password_needs_the_thread_once_and_overtakes_no_guess(monkeypatch):
+    checked = []
+    verify = passwords.PasswordChecker.verify
+
+    async def record(checker, password_hash, password):
+        is_correct = await verify(checker, password_hash, password)
+        checked.append(password)
+        return is_correct
+
+    async def log_in(password: str) -> tuple[str, list[str]]:
+        return await node.outcome("", "Authenticate", name="alice", password=password), checked.copy()
+
+    monkeypatch.setattr(passwords.PasswordChecker, "verify", record)
+    async with secured_node() as node:
+        await node.call("root", "UserChangePassword", name="alice", password="right")
+        assert await asyncio.gather(*map(log_in, ["right"] * 20)) == [("ok", ["right"])] * 20
+
+        guess, login = await asyncio.gather(log_in("wrong"), log_in("right"))
+        assert guess[0] == LOGIN_FAILED
+        assert login == ("ok", ["right", "wrong"])
+
+        await node.call("root", "UserChangePassword", name="alice", password="new")
+        assert (await log_in("right"))[0] == LOGIN_FAILED
+
+
 @pytest.mark.parametrize(("event", "user"), [("denied", ""), ("denied", "mallory"), ("login_failed", "alice")])
 def test_flood_writes_little_and_suppresses_no_other_records(tmp_path, monkeypatch, event, user):
     log, now_s = audit.AuditLog(tmp_path / "audit"), 0

@@ -44,7 +44,10 @@ _TLS_BYTES: Final = 40 << 10  # what TLS adds to that
 _ANONYMOUS_DIVISOR: Final = 8  # anonymous connections beyond this fraction of the limit are the first to be evicted
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
-"""Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
+"""Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later.
+
+It also lets a crowd in no faster than the node sets connections up. With large batches, all would be served late.
+"""
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _EVICTABLE_AFTER_IDLE_S: Final = 0.1
 """A connection that was accepted or used within this many seconds is not evicted."""
@@ -233,13 +236,17 @@ class Listener:
         assert not self._accept_loops, "a listener starts once"
         self._accept_loops = [spawn(self._accept_in_turns(sock), name="accept") for sock in self._sockets]
 
-    async def close(self) -> None:
-        """Stop accepting and abort unfinished handshakes. The caller closes the established connections."""
+    async def stop_accepting(self) -> None:
+        """Have the kernel refuse new connections."""
         for task in self._accept_loops:
             task.cancel()
         await asyncio.gather(*self._accept_loops, return_exceptions=True)
         for listening in self._sockets:
             unix.close(listening)
+
+    async def close(self) -> None:
+        """Stop accepting and abort unfinished handshakes. The caller closes the established connections."""
+        await self.stop_accepting()
         for connection in self._establishing:
             self._evict(connection, "the node is shutting down")
         await asyncio.gather(*self._establishing.values(), return_exceptions=True)

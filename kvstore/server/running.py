@@ -32,6 +32,7 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
+_SHED_MAX_S: Final = 5.0  # with the other steps of a stop, this fits into the 10 s that Docker allows
 _CLIENT_GRACE_S: Final = 1.5
 _COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
 _EXPIRY_TIMEOUT_S: Final = 3.0  # further leases expire while the node serves, so that live holders can renew theirs
@@ -119,6 +120,8 @@ async def run_node(
             transport.connect(events, membership.cluster.cluster_id, node.configuration())
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, methods, serving, divergence)
+            if supervisor.is_state_trusted:  # otherwise the clients that wait to be sent away could not be served
+                await frontend.shed_clients(within_s=_SHED_MAX_S)
             await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))  # the last requests still need the loop
         finally:
             node.stop()

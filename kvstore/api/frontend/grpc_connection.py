@@ -183,8 +183,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         super().evict(reason)
         self._cancel(*self.handlers)
 
-    def half_close_streams(self) -> None:
-        """End the request side of every stream, as if the client had half-closed it."""
+    def drain(self) -> None:
+        """Ask the client to reconnect, and end the request side of every stream, as if the client had done so."""
+        self._connection.drain()
+        if self._connection.has_output:
+            self.flush()
         for stream in list(self._streams.values()):
             stream.half_close()
 

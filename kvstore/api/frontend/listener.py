@@ -29,6 +29,7 @@ from kvstore.state.limits import REQUEST_BYTES_MAX
 
 SNIFF_TIMEOUT_S: Final = 60.0  # a client that opens thousands of connections at once is slow to use them
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
+_SHED_INTERVAL_S: Final = 0.002  # about the CPU time that another node needs to take a client in
 _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
 # waits longer on an overloaded machine.
@@ -58,7 +59,7 @@ class ServingState(NamedTuple):
 class _Connection(Protocol):
     """The shutdown interface of `GrpcConnection` and `HttpConnection`."""
 
-    def half_close_streams(self) -> None: ...
+    def drain(self) -> None: ...
     def close(self) -> None: ...
     def abort(self) -> None: ...
     async def wait_closed(self, *, timeout_s: float) -> None: ...
@@ -72,7 +73,7 @@ class _Connections:
     """A server's open connections: `sniffing` until their protocol is known, and `clients` afterwards."""
 
     def __init__(self) -> None:
-        self.clients: set[_Connection] = set()
+        self.clients: dict[_Connection, None] = {}  # oldest first
         self.sniffing: set[asyncio.Transport] = set()
         self.refuses_grpc = False
 
@@ -117,12 +118,12 @@ class _ProtocolSniffer(asyncio.Protocol):
         make = self._make_grpc if is_http2 else self._make_http
 
         def on_closed() -> None:
-            connections.clients.discard(client)
+            connections.clients.pop(client, None)
             self._release()
 
         client = make(on_closed)
         self._stop_sniffing()
-        connections.clients.add(client)
+        connections.clients[client] = None
         transport.set_protocol(client)
         client.connection_made(transport)
         first, self._buffer = self._buffer, b""
@@ -299,6 +300,23 @@ class Frontend:
             dispatcher.methods = self._always_served
             dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()
 
+    async def shed_clients(self, *, within_s: float) -> None:
+        """Refuse new connections, and send the clients to other nodes one by one, while serving the rest.
+
+        If thousands left at once, they would wait for each other at the other nodes, unable to renew their leases. The
+        newest go last: in a rolling restart they have just come from the previous node, and may not have renewed yet.
+        """
+        self._health.close()
+        await self._listener.stop_accepting()
+        loop = asyncio.get_running_loop()
+        clients = list(self._connections.clients)
+        due_at = loop.time()
+        for client in clients:
+            if due_at > loop.time() + _DRAIN_POLL_S:
+                await asyncio.sleep(due_at - loop.time())
+            client.drain()
+            due_at += min(_SHED_INTERVAL_S, within_s / len(clients))
+
     async def stop(self, *, grace_s: float) -> None:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
 
@@ -314,7 +332,7 @@ class Frontend:
         idle_polls = 0
         while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
             for client in self._connections.clients:
-                client.half_close_streams()
+                client.drain()
             dispatcher.saw_request_while_stopping = False
             await asyncio.sleep(_DRAIN_POLL_S)
             busy = dispatcher.saw_request_while_stopping or dispatcher.requests_in_flight or dispatcher.streams

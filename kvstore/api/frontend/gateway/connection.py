@@ -160,7 +160,7 @@ class HttpConnection(asyncio.Protocol):
         self._can_write.set()
         self._closed: asyncio.Future[None] = self._loop.create_future()
 
-    def half_close_streams(self) -> None:
+    def drain(self) -> None:
         """Do nothing: a JSON stream has received all of its requests before it starts."""
 
     def close(self) -> None:

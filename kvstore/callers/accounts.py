@@ -281,7 +281,9 @@ class Account(_Branch):
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            self.tag = self.parent.clock  # its tasks go first, because they free memory that is no longer counted
+            # Its tasks go first: they free memory that is no longer counted or, in a shared account, serve many calls.
+            # With less than full credit, they would wait for as long as any nearly idle connection had work.
+            self.tag = self.parent.clock - SLICE_S
 
     def next_slice(self, _now: float) -> _Slice | None:
         """Take the slice that has waited longest."""

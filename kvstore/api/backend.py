@@ -3,7 +3,7 @@
 All methods are called on the event loop that owns the store, between two iterations of the node's main loop.
 """
 
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -131,8 +131,10 @@ class Backend(StateBackend, Protocol):
     async def wait_for_read_index(self) -> None:
         """Wait until `store` reflects all writes completed before this call, so that a read of it is linearizable."""
 
-    async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
+    def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
         """Renew leases through the leader. Each then lasts at least its TTL from the start of this call.
+
+        Unless it `is_urgent`, the renewal may wait briefly to share a slot with others.
 
         Returns:
             The TTL in seconds by lease id, or -1 for a lease that does not exist. It has at least one lease, but omits

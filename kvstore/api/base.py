@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import ResponseHeader
@@ -38,6 +38,7 @@ _GC_STEP_ROWS: Final = 1000
 _GC_RETRY_S: Final = 0.02
 
 T = TypeVar("T")
+_Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]  # what to cancel, its start, and its client's timeout
 
 
 class Deadlines:
@@ -54,7 +55,7 @@ class Deadlines:
         self._timeout_s = timeout_s
         self._is_busy = is_busy
         self._busy_until = 0.0
-        self._running: dict[_Deadline, float] = {}  # with the time of their start
+        self._running: dict[object, _Wait] = {}  # by `_Deadline` or future
         self._is_scheduled = False
 
     async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
@@ -67,31 +68,43 @@ class Deadlines:
 
         That raises `TimedOut`, unless the block converts its cancellation to another error.
         """
-        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
+        assert task is not None, "must be called from a task"
+        deadline = _Deadline(self._running, task, context)
+        self._start(deadline, task, context)
+        return deadline
+
+    def limit_future(self, future: asyncio.Future[Any], context: Context) -> None:
+        """Cancel `future` when `limit` would interrupt a wait for it."""
+        self._start(future, future, context)
+        future.add_done_callback(self._forget)
+
+    def _start(self, key: object, future: asyncio.Future[Any], context: Context) -> None:
+        loop = future.get_loop()
         if not self._is_scheduled:
             self._is_scheduled = True
             loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
-        task = asyncio.current_task(loop)
-        assert task is not None, "must be called from a task"
-        self._running[deadline := _Deadline(self._running, task, context)] = loop.time()
-        return deadline
+        self._running[key] = (future, loop.time(), context.timeout_s * _CLIENT_TIMEOUT_FRACTION)
+
+    def _forget(self, key: object) -> None:
+        self._running.pop(key, None)
 
     def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
         timeout_s = math.inf if now < self._busy_until else self._timeout_s
-        for deadline, since in list(self._running.items()):
-            if now - since >= timeout_s or now - since >= deadline.context.timeout_s * _CLIENT_TIMEOUT_FRACTION:
-                del self._running[deadline]
-                deadline.task.cancel()
+        for key, (future, since, client_timeout_s) in self._running.copy().items():
+            if now - since >= timeout_s or now - since >= client_timeout_s:
+                del self._running[key]
+                future.cancel()
         self._is_scheduled = bool(self._running)
         if self._running:
             loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
 
 
 class _Deadline:
-    def __init__(self, running: "dict[_Deadline, float]", task: asyncio.Task[object], context: Context) -> None:
+    def __init__(self, running: dict[object, _Wait], task: asyncio.Task[object], context: Context) -> None:
         self._running = running
         self.task = task
         self.context = context

@@ -4,7 +4,7 @@ The server and the simulator both run this module, so it reads no clock and uses
 """
 
 import asyncio
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar, assert_never
 
@@ -180,10 +180,28 @@ class ClientRequests:
         await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
         self.has_caught_up = True
 
-    async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        """Renew leases and return the TTLs in seconds of at least one of them, or -1 if it does not exist."""
-        request_id = self._start_request(lambda: self.replica.keep_alive(lease_ids))
-        return await self._renewals.wait(request_id, cancel=self.replica.cancel_keep_alive)
+    def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
+        """Renew leases. The result has the TTL in seconds of at least one of them, or -1 if it does not exist.
+
+        Renewals are most of what a node with many clients does, so this returns a future, which needs no task.
+
+        Raises:
+            TooManyRequests: If the node is overloaded.
+        """
+        was_due_at = self.replica.renewals_due_at
+        try:
+            request_id = self.replica.keep_alive(lease_ids, is_urgent=is_urgent)
+        except Overloaded:
+            raise TooManyRequests from None
+        if self.replica.renewals_due_at < was_due_at:
+            self._wake_loop(1)
+        renewed = self._renewals[request_id] = asyncio.get_running_loop().create_future()
+        renewed.add_done_callback(partial(self._forget_renewal, request_id))
+        return renewed
+
+    def _forget_renewal(self, request_id: int, _renewed: object) -> None:
+        del self._renewals[request_id]
+        self.replica.cancel_keep_alive(request_id)
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.

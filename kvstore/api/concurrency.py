@@ -177,7 +177,7 @@ class WaitQueues(Service):
         renewer = asyncio.create_task(self._keep_alive(lease))
         try:
             key, header = await self._wait(name, lease, value, context)
-            ttls = await self._with_deadline(self._backend.keep_alive([lease]), context)
+            ttls = await self._with_deadline(self._backend.keep_alive([lease], is_urgent=True), context)
             if ttls[lease] < 0:  # the lease no longer exists
                 raise KeyDeleted(key.key)
         except BaseException:

@@ -5,13 +5,14 @@ their own to the log (`kvstore.replica.requests.leases`).
 """
 
 import asyncio
+import itertools
 import math
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
-from functools import partial
-from itertools import takewhile
-from typing import Any, Final
+from functools import cached_property, partial
+from typing import Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 from kvproto.etcd.rpc_pb2 import (
     LeaseKeepAliveRequest,
@@ -22,9 +23,12 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 
+from kvstore.api.backend import Backend
+from kvstore.api.errors import ApiError, TimedOut
 from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
 from kvstore.callers import Account
+from kvstore.replica.requests.leases import RENEWAL_INTERVAL_S
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import Resumable
@@ -33,12 +37,19 @@ PENDING_RENEWALS_MAX: Final = 4096
 """A stream is not read while this many of its requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
+_LOOP_STREAK_MIN: Final = 2  # one renewal can follow the answer to another by chance
+
+_Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
 
 
 class LeaseService(Pipeline):
     """Handlers of `etcdserverpb.Lease`."""
 
     grant = revoke = Pipeline.write_one
+
+    @cached_property
+    def _rhythms(self) -> "WeakKeyDictionary[Account, _Rhythm]":
+        return WeakKeyDictionary()
 
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], context: Context
@@ -53,7 +64,10 @@ class LeaseService(Pipeline):
         """
         # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
         leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
-        stream = _RenewalStream(requests, partial(self._renew, context=context), context.account)
+        rhythm = self._rhythms.setdefault(context.account, _Rhythm())
+        stream = _RenewalStream(self._backend, rhythm, partial(self._deadlines.limit_future, context=context))
+        reader = context.account.spawn(self._read_renewals(requests, stream, context))
+        reader.add_done_callback(stream.on_reader_done)
         try:
             while not stream.is_finished:
                 with leader_guard():
@@ -61,11 +75,18 @@ class LeaseService(Pipeline):
                 for lease_id, ttl_s in stream.take_answers():
                     yield self._keep_alive_response(lease_id, max(ttl_s, 0))
         finally:
-            await stream.close()
+            stream.close()
+            if reader.cancel():
+                await asyncio.wait([reader])
 
-    async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
-        await self._authorize_leases(lambda: lease_ids, context)
-        return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
+    async def _read_renewals(
+        self, requests: AsyncIterator[LeaseKeepAliveRequest], stream: "_RenewalStream", context: Context
+    ) -> None:
+        async for request in requests:
+            lease_id = request.ID
+            del request  # unknown fields can make it large
+            await self._authorize_leases(partial(iter, [lease_id]), context)
+            await stream.add(lease_id)
 
     async def _authorize_leases(
         self, lease_ids: Callable[[], Iterable[int]], context: Context, *, read: bool = False
@@ -131,43 +152,87 @@ class LeaseService(Pipeline):
         return self._fill_header(response)
 
 
+class _Rhythm:
+    """Recognizes a connection that renews in a loop, sending each renewal as soon as the previous one is answered.
+
+    Such renewals are urgent. If each waited to share a slot, a loop over a hundred leases would outlast their TTL.
+    """
+
+    def __init__(self) -> None:
+        self._unanswered = 0
+        self._answered_at = -math.inf
+        self._streak = 0  # of renewals that came right after the answer to all earlier ones
+
+    @property
+    def is_loop(self) -> bool:
+        return self._streak >= _LOOP_STREAK_MIN
+
+    def on_started(self, now: float) -> None:
+        follows_answer = not self._unanswered and now - self._answered_at < RENEWAL_INTERVAL_S
+        self._streak = self._streak + 1 if follows_answer else 0
+        self._unanswered += 1
+
+    def on_ended(self, now: float) -> None:
+        self._unanswered -= 1
+        self._answered_at = now
+
+
 class _RenewalStream:
     """The renewals of one keep-alive stream, numbered in order of arrival.
 
     Those that arrive together start at once, without waiting for earlier ones. Only their number is limited, so slow
     disks or distant nodes lower the rate of renewals no further than to `PENDING_RENEWALS_MAX` per delay.
+
+    It works with callbacks, because a task for each renewal would cost more than the renewal.
     """
 
-    def __init__(
-        self,
-        requests: AsyncIterator[LeaseKeepAliveRequest],
-        renew: Callable[[list[int]], Awaitable[Mapping[int, int]]],
-        account: Account,
-    ) -> None:
-        self._renew = renew
-        self._account = account
+    def __init__(self, backend: Backend, rhythm: _Rhythm, cancel_at_deadline: Callable[[_Renewing], None]) -> None:
+        self._backend = backend
+        self._rhythm = rhythm
+        self._cancel_at_deadline = cancel_at_deadline
         self._loop = asyncio.get_running_loop()
-        self._pending: OrderedDict[int, int] = OrderedDict()  # lease ids, until the response is sent
-        self._unstarted: dict[int, int] = {}  # those of them that the next task takes
-        self._ttls_s: dict[int, int] = {}  # for those of them that have been renewed
+        self._numbers = itertools.count()
+        # A renewal is pending until its response is sent. Meanwhile it moves through the next three collections.
+        self._pending: OrderedDict[int, int] = OrderedDict()  # lease ids by number
+        self._unstarted: list[int] = []
+        self._started: dict[_Renewing, list[int]] = {}
+        self._ttls_s: dict[int, int] = {}
         self._overtake_at = math.inf  # when `_ttls_s` stop waiting for earlier renewals
         self._changed = asyncio.Event()
         self._has_space = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._failed: asyncio.Task[None] | None = None
-        self._spawn(self._read(requests))
+        self._is_reading = True
+        self._error: BaseException | None = None
 
     @property
     def is_finished(self) -> bool:
-        return not (self._tasks or self._pending or self._failed)
+        return not (self._is_reading or self._pending or self._error)
+
+    async def add(self, lease_id: int) -> None:
+        """Queue a renewal, and wait until the stream has room for another."""
+        number = next(self._numbers)
+        self._pending[number] = lease_id
+        self._start_soon(number)
+        while len(self._pending) >= PENDING_RENEWALS_MAX:
+            self._has_space.clear()
+            await self._has_space.wait()
+
+    def on_reader_done(self, reader: asyncio.Task[None]) -> None:
+        error = None if reader.cancelled() else reader.exception()
+        if error is not None and self._is_reading:
+            self._fail(error)
+        self._is_reading = False
+        self._changed.set()
 
     async def wait(self) -> None:
         """Wait until there may be answers, or raise the error of reading or renewing."""
-        if self._failed is not None:
-            self._failed.result()
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(self._overtake_at if self._ttls_s else None):
-                await self._changed.wait()
+        if self._error is not None:
+            raise self._error
+        if self._overtake_at < math.inf:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._overtake_at):
+                    await self._changed.wait()
+        else:
+            await self._changed.wait()
         self._changed.clear()
 
     def take_answers(self) -> list[tuple[int, int]]:
@@ -176,47 +241,58 @@ class _RenewalStream:
         if now >= self._overtake_at:
             numbers = sorted(self._ttls_s)
         else:
-            numbers = list(takewhile(self._ttls_s.__contains__, self._pending))
+            numbers = list(itertools.takewhile(self._ttls_s.__contains__, self._pending))
         answers = [(self._pending.pop(number), self._ttls_s.pop(number)) for number in numbers]
         self._overtake_at = min(self._overtake_at, now + _ORDERING_TIMEOUT_S) if self._ttls_s else math.inf
         self._has_space.set()
         return answers
 
-    async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        self._failed = None  # its traceback refers to this object
-        tasks, self._tasks = self._tasks, set()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    def close(self) -> None:
+        for renewing in self._started:
+            renewing.cancel()
+        self._started.clear()
+        self._unstarted.clear()
+        self._is_reading = False
+        self._error = None  # its traceback refers to this object
 
-    async def _read(self, requests: AsyncIterator[LeaseKeepAliveRequest]) -> None:
-        number = 0
-        async for request in requests:
-            if not self._unstarted:
-                self._spawn(self._renew_unstarted())
-            number += 1
-            self._pending[number] = self._unstarted[number] = request.ID
-            del request  # unknown fields can make it large
-            while len(self._pending) >= PENDING_RENEWALS_MAX:
-                self._has_space.clear()
-                await self._has_space.wait()
+    def _start_soon(self, number: int) -> None:
+        if not self._unstarted:
+            self._loop.call_soon(self._start)
+        self._unstarted.append(number)
 
-    async def _renew_unstarted(self) -> None:
-        asked, self._unstarted = self._unstarted, {}
-        while asked:
-            ttls_s = await self._renew(list(asked.values()))
-            self._ttls_s |= {number: ttls_s[lease_id] for number, lease_id in asked.items() if lease_id in ttls_s}
-            asked = {number: lease_id for number, lease_id in asked.items() if lease_id not in ttls_s}
-            self._changed.set()
+    def _start(self) -> None:
+        numbers, self._unstarted = self._unstarted, []
+        if not numbers:  # the stream has been closed
+            return
+        lease_ids = [self._pending[number] for number in numbers]
+        self._rhythm.on_started(self._loop.time())
+        try:
+            renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=self._rhythm.is_loop))
+        except ApiError as error:
+            self._rhythm.on_ended(self._loop.time())
+            self._fail(error)
+            return
+        self._started[renewing] = numbers
+        self._cancel_at_deadline(renewing)
+        renewing.add_done_callback(self._on_ended)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._account.spawn(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_done)
+    def _on_ended(self, renewing: _Renewing) -> None:
+        self._rhythm.on_ended(self._loop.time())
+        error = TimedOut() if renewing.cancelled() else renewing.exception()
+        numbers = self._started.pop(renewing, None)
+        if numbers is None:  # the stream has been closed
+            return
+        if error is not None:
+            self._fail(error)
+            return
+        ttls_s = renewing.result()
+        for number in numbers:
+            if self._pending[number] in ttls_s:
+                self._ttls_s[number] = ttls_s[self._pending[number]]
+            else:  # its outcome takes longer than that of the others
+                self._start_soon(number)
+        self._changed.set()
 
-    def _on_done(self, task: asyncio.Task[None]) -> None:
-        if task in self._tasks:
-            self._tasks.remove(task)
-            if not task.cancelled() and task.exception() is not None:
-                self._failed = task
-            self._changed.set()
+    def _fail(self, error: BaseException) -> None:
+        self._error = error
+        self._changed.set()

@@ -49,10 +49,11 @@ class ReadIndexReply:
 
 @immutable
 class RenewLeases:
-    """Leases for the leader to renew."""
+    """Leases for the leader to renew. Unless the message `is_urgent`, they may wait to share a slot."""
 
     message_id: int
     lease_ids: tuple[int, ...]
+    is_urgent: bool = False
 
 
 @immutable

@@ -331,9 +331,14 @@ class Replica:
         """Cancel a `read`, which then gets no response."""
         self._reads.cancel(request_id)
 
-    def keep_alive(self, lease_ids: Sequence[int]) -> int:
-        """Start renewing leases. The response is `LeasesRenewed`."""
-        return self._leases.renewals.add(lease_ids)
+    def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> int:
+        """Start renewing leases. The response is `LeasesRenewed`. Urgent renewals do not wait to share a slot."""
+        return self._leases.renewals.add(lease_ids, is_urgent=is_urgent)
+
+    @property
+    def renewals_due_at(self) -> float:
+        """When the queued renewals are to be sent. A `keep_alive` that leaves this unchanged needs no iteration."""
+        return self._leases.renewals.send_at
 
     def cancel_keep_alive(self, request_id: int) -> None:
         """Cancel a `keep_alive`, which then gets no response."""

@@ -285,12 +285,14 @@ class ReadIndexReply(_message.Message):
     def __init__(self, message_id: _Optional[int] = ..., confirmed: bool = ..., index: _Optional[int] = ...) -> None: ...
 
 class RenewLeases(_message.Message):
-    __slots__ = ("message_id", "lease_ids")
+    __slots__ = ("message_id", "lease_ids", "is_urgent")
     MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    IS_URGENT_FIELD_NUMBER: _ClassVar[int]
     message_id: int
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_urgent: bool
+    def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., is_urgent: bool = ...) -> None: ...
 
 class RenewLeasesReply(_message.Message):
     __slots__ = ("message_id", "lease_ids", "ttls_s")

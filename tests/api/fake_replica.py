@@ -139,7 +139,7 @@ class FakeReplica:
         self.apply_listeners.append(callback)
         return lambda: self.apply_listeners.remove(callback)
 
-    async def keep_alive(self, lease_ids: Sequence[int]) -> dict[int, int]:
+    async def keep_alive(self, lease_ids: Sequence[int], **_options: bool) -> dict[int, int]:
         await self._wait_for_quorum()
         self.renewed_lease_ids += lease_ids
         ttls = {lease.id: lease.ttl_s for lease in self.store.leases.all()}

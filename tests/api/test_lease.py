@@ -178,7 +178,7 @@ async def test_stalled_renewal_does_not_block_other_leases_on_its_stream():
     revoked = asyncio.Event()
 
     class RevokingReplica(FakeReplica):
-        async def keep_alive(self, lease_ids):
+        async def keep_alive(self, lease_ids, **_options):
             if others := [lease_id for lease_id in lease_ids if lease_id != 1]:
                 return await super().keep_alive(others)
             await revoked.wait()

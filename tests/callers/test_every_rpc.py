@@ -82,7 +82,7 @@ class UndecidedReplica(FakeReplica):
     async def write_all(self, _entries):
         await asyncio.Event().wait()
 
-    async def keep_alive(self, _lease_ids):
+    async def keep_alive(self, _lease_ids, **_options):
         await asyncio.Event().wait()
 
     async def snapshot(self):

@@ -23,6 +23,7 @@ from kvstore.state.write_set import WriteSet
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/replica/requests/test_leases.py"
+_SIMULATED: Final = "tests/sim/test_leases_and_locks.py"
 _DOWNTIME: Final = "tests/sim/test_downtime.py"
 
 MUTANTS: Final = (
@@ -147,6 +148,31 @@ MUTANTS: Final = (
         "spends a slot on each retry of a renewal",
         Edit(LeaseManager.propose_due, "self._take_repeated(renew)", "[]"),
         test=f"{_TESTS}::test_retries_during_a_slow_slot_do_not_crowd_out_new_renewals",
+    ),
+    Mutant(
+        "spends a slot on each node's renewals",
+        Edit(LeaseManager.propose_due, "self._renewed_at = now", "pass"),
+        test=f"{_SIMULATED}::test_renewals_on_all_nodes_share_slots",
+    ),
+    Mutant(
+        "sends a message for each renewal",
+        Edit(Renewals.take_messages, "self._sent_at = now", "pass"),
+        test=f"{_TESTS}::test_follower_sends_ten_messages_a_second",
+    ),
+    Mutant(
+        "holds a timely renewal back until its lease has expired",
+        Edit(Renewals.take_messages, "self._sent_at = now", "self._sent_at = now + 0.4"),
+        test=f"{_SIMULATED}::test_renewal_at_the_end_of_the_ttl_counts_although_it_waits_for_others[0.06]",
+    ),
+    Mutant(
+        "proposes an expiry ahead of a renewal that waits for its slot",
+        Edit(LeaseManager.propose_due, "while self._queued", "while now < self._next_expiry_at() and self._queued"),
+        test=f"{_TESTS}::test_expiry_does_not_overtake_a_renewal_that_waits_for_its_slot",
+    ),
+    Mutant(
+        "makes a loop of renewals wait for shared slots",
+        Edit(LeaseManager._enqueue, "message.is_urgent", "False"),
+        test="tests/server/test_fleet.py::test_loop_of_renewals_does_not_wait_for_the_slots_of_a_fleet",
     ),
     Mutant("does not retry renewals", Edit(Renewals._requeue, "lease_ids & self._waiting.keys()", "()")),
     # Attached keys

@@ -92,6 +92,36 @@ def test_renewal_at_follower_waits_for_election() -> None:
     assert wait_for_expiry(world) >= 0.9 * LEASE_TTL_S
 
 
+@pytest.mark.slow
+def test_renewals_on_all_nodes_share_slots() -> None:
+    world, leader = start_with_lease()
+    first_slot = world.machines[leader].store.applied_end
+    renewals = []
+    for node_id in [*world.machine_ids] * 40:
+        renewals.append(send(world, node_id, LeaseKeepAliveRequest(ID=SHORT_LEASE)))
+        world.run_for(1 / 120)
+    world.run_for(0.25)
+    assert all(renewal.reply == LeaseKeepAliveResponse(ID=SHORT_LEASE, TTL=LEASE_TTL_S) for renewal in renewals)
+    assert world.machines[leader].store.applied_end - first_slot <= 13
+    wait_for_expiry(world)  # the lease checker fails the run if that is early or late
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("phase_s", [0.0, 0.03, 0.06])
+def test_renewal_at_the_end_of_the_ttl_counts_although_it_waits_for_others(phase_s: float) -> None:
+    world, leader = start_with_lease()
+    follower = any_follower(world)
+    last_moment = world.scheduler.now + LEASE_TTL_S
+    call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE))
+    world.run_for(LEASE_TTL_S - 0.2 + phase_s)
+    while world.scheduler.now < last_moment - 0.01:
+        for node_id in world.machine_ids:
+            send(world, node_id, LeaseKeepAliveRequest(ID=LONG_LEASE))
+        world.run_for(0.01)
+    reply = call(world, follower, LeaseKeepAliveRequest(ID=SHORT_LEASE))
+    assert reply == LeaseKeepAliveResponse(ID=SHORT_LEASE, TTL=LEASE_TTL_S)
+
+
 def test_next_waiter_acquires_lock_on_lease_expiry() -> None:
     world, leader = start_with_lease()
     follower = any_follower(world)

@@ -6,6 +6,10 @@ simply carries on.
 
 Renewals do not travel with the writes, because a holder must not lose its lease to another client's load. They skip the
 write queues, and are answered without waiting for the apply backlog unless a slot in it could change the answer.
+
+Messages and slots cost far more than the renewals in them. Each node therefore sends renewals once per
+`RENEWAL_INTERVAL_S` at most, and the leader proposes them as rarely, however many holders there are. A renewal that
+follows a quiet interval does not wait. Nor does an *urgent* one, whose client can do nothing until it has the answer.
 """
 
 from collections import deque
@@ -29,11 +33,23 @@ from kvstore.replica.steps import ClientResponse, LeasesRenewed
 from kvstore.state.leases import TICK_MS
 from kvstore.state.reader import StoreReader
 
+RENEWAL_INTERVAL_S: Final = 0.1
+"""Less than the margin that `lifetime_ms` adds to the shortest TTL, so that this wait makes no timely renewal late."""
+
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
 _RENEWALS_MAX: Final = 4096  # per message; a batch takes no further message once it has this many
 _EXPIRIES_MAX: Final = 256  # per batch
 _OUTAGE_MS: Final = TICK_MS + 100  # an election that follows so long after the last batch has held up renewals
 _GRACE_S: Final = 1.0  # how long no lease expires after such an election
+
+
+def _batch_due_at(lease_count: int, *, has_urgent: bool, previous_at: float) -> float:
+    """Return until when queued renewals wait for more, given when the previous batch of them left."""
+    if not lease_count:
+        return inf
+    if has_urgent or lease_count >= _RENEWALS_MAX:
+        return -inf
+    return previous_at + RENEWAL_INTERVAL_S
 
 
 @dataclass(slots=True)
@@ -57,9 +73,11 @@ class Renewals:
         self._pending_count = 0
         self._waiting: dict[int, dict[int, _Renewal]] = {}  # by lease id, then by request id
         self._queued: dict[int, None] = {}  # an ordered set of lease ids
+        self._has_urgent = False
+        self._sent_at = -inf
         self._responses = responses
 
-    def add(self, lease_ids: Sequence[int]) -> int:
+    def add(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> int:
         """Queue a request and return its id. Raises `Overloaded` at the limit."""
         renewal = _Renewal(tuple(dict.fromkeys(lease_ids)), self.sent.next_message_id)
         if self._pending and self._pending_count + len(renewal.lease_ids) > self._pending_max:
@@ -71,6 +89,7 @@ class Renewals:
         for lease_id in renewal.lease_ids:
             self._waiting.setdefault(lease_id, {})[request_id] = renewal
             self._queued[lease_id] = None
+        self._has_urgent |= is_urgent
         return request_id
 
     def cancel(self, request_id: int) -> None:
@@ -86,12 +105,20 @@ class Renewals:
         """Whether renewals are waiting to be sent."""
         return bool(self._queued)
 
+    @property
+    def send_at(self) -> float:
+        """When to call `take_messages`, provided that there is a leader to send them to."""
+        return _batch_due_at(len(self._queued), has_urgent=self._has_urgent, previous_at=self._sent_at)
+
     def take_messages(self, now: float) -> Iterator[RenewLeases]:
         """Dequeue all renewals."""
         queued = iter(self._queued)
+        is_urgent = self._has_urgent
         self._queued = {}
+        self._has_urgent = False
+        self._sent_at = now
         while lease_ids := tuple(islice(queued, _RENEWALS_MAX)):
-            yield RenewLeases(self.sent.track(set(lease_ids), now), lease_ids)
+            yield RenewLeases(self.sent.track(set(lease_ids), now), lease_ids, is_urgent)
 
     def on_reply(self, reply: RenewLeasesReply) -> None:
         """Handle a reply. It counts even if the message has been retried, as all are when the leader is slow."""
@@ -132,8 +159,9 @@ class _ReceivedRenewal:
 class LeaseManager:
     """Sends this node's `renewals` to the leader and, on the leader, proposes renewals, expiries and clock ticks.
 
-    One such batch is in flight at a time. Renewals therefore share slots under load, and a leader that is cut off from
-    its quorum, and from the holders, proposes no expiries that a later leader would have to adopt.
+    One such batch is in flight at a time, so a leader that is cut off from its quorum, and from the holders, proposes
+    no expiries that a later leader would have to adopt. A batch with expiries takes the queued renewals along, even if
+    they are not due, and those are applied first.
     """
 
     def __init__(
@@ -157,6 +185,8 @@ class LeaseManager:
         self._send = send
         self._queued: deque[_ReceivedRenewal] = deque()
         self._queued_count = 0  # of leases
+        self._has_urgent = False
+        self._renewed_at = -inf  # when renewals were last proposed
         self._in_flight: tuple[ProposedBatch, list[_ReceivedRenewal]] | None = None
         self._decided: deque[tuple[int, list[_ReceivedRenewal]]] = deque()  # waiting for their slot to be applied
         self._grace_end = -inf
@@ -203,9 +233,8 @@ class LeaseManager:
         """Return when a leader that has room for a proposal must call `propose_due`."""
         if self._in_flight is not None:
             return inf
-        if self._queued:
-            return -inf
-        return min(self._next_tick_at(), self._next_expiry_at()) if self._store.leases.count else inf
+        renew_at = _batch_due_at(self._queued_count, has_urgent=self._has_urgent, previous_at=self._renewed_at)
+        return min(renew_at, self._next_tick_at(), self._next_expiry_at()) if self._store.leases.count else renew_at
 
     def propose_due(self, now: float) -> None:
         """Propose the queued renewals and the due expiries or, if the clock needs a tick, an empty batch."""
@@ -216,6 +245,9 @@ class LeaseManager:
             self._queued_count -= len(received[-1].lease_ids)
             renew |= dict.fromkeys(received[-1].lease_ids)
         received += self._take_repeated(renew)
+        self._has_urgent = bool(self._queued)  # what did not fit has waited already
+        if renew:
+            self._renewed_at = now
         expire: list[int] = []
         if now >= self._next_expiry_at():
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
@@ -237,6 +269,7 @@ class LeaseManager:
             return False
         self._queued.append(_ReceivedRenewal(sender, message.message_id, message.lease_ids))
         self._queued_count += len(message.lease_ids)
+        self._has_urgent |= message.is_urgent
         return True
 
     def _take_repeated(self, lease_ids: Container[int]) -> list[_ReceivedRenewal]:

@@ -134,7 +134,7 @@ class Router:
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
         if self._writes.forwards.unanswered and not self._applier.has_backlog:
             self._retry_forwards(now)
-        if self._renewals.has_queued:
+        if self._renewals.has_queued and self._renewals.send_at <= now:
             self._dispatch_renewals(now)
         if self._reads.needs_attempt:
             self._dispatch_reads(now)
@@ -216,6 +216,8 @@ class Router:
             deadline = min(deadline, self.next_forward_retry_at())
         if self._awaits_reply:
             deadline = min(deadline, self._next_reply_timeout_at())
+        if self._renewals.has_queued and (self._paxos.is_leader or self._available_leader() is not None):
+            deadline = min(deadline, self._renewals.send_at)
         if self._backoff_until > -inf:
             has_queued = has_writes or self._reads.needs_attempt or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline

@@ -91,12 +91,12 @@ class SimulatedNode(ClientRequests):
         await super().wait_for_read_index()
         self._checker.on_read_allowed(self._machine_id, check_id, applied_end=self.store.applied_end)
 
-    async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
+    async def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Mapping[int, int]:
         """Renew one lease."""
         (lease_id,) = lease_ids
         leases = self._checker.leases
         leases.on_request(check_id := object(), lease_id)
-        ttls_s = await super().keep_alive(lease_ids)
+        ttls_s = await super().keep_alive(lease_ids, is_urgent=is_urgent)
         (leases.on_not_found if ttls_s[lease_id] < 0 else leases.on_granted_or_renewed)(check_id)
         return ttls_s
 

@@ -185,7 +185,7 @@ STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage
     StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32)),
     ReadIndex: st.builds(ReadIndex, UINT64S, BALLOTS | st.just(ZERO_BALLOT)),
     ReadIndexReply: st.builds(ReadIndexReply, UINT64S, st.booleans(), SLOTS),
-    RenewLeases: st.builds(RenewLeases, UINT64S, st.lists(LEASE_IDS, max_size=5).map(tuple)),
+    RenewLeases: st.builds(RenewLeases, UINT64S, st.lists(LEASE_IDS, max_size=5).map(tuple), st.booleans()),
     # Maps each lease to its TTL, or to -1 if it is unknown.
     RenewLeasesReply: st.builds(RenewLeasesReply, UINT64S, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
     ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, UINT64S, CHANGES, BALLOTS, st.booleans()),

@@ -137,6 +137,24 @@ def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
     assert len(cluster.sent_messages(RenewLeases)) == len(cluster.sent_messages(RenewLeasesReply)) == 1
 
 
+def test_follower_sends_ten_messages_a_second(cluster: Cluster) -> None:
+    _, follower, _ = cluster.elect_and_put_via_each_member()
+    for lease_id in range(50):
+        follower.replica.keep_alive([lease_id])
+        cluster.run(0.01)
+    cluster.run(0.2)
+    assert len(follower.lease_ttls) == 50
+    assert len(cluster.sent_messages(RenewLeases)) <= 6
+
+
+def test_expiry_does_not_overtake_a_renewal_that_waits_for_its_slot(cluster: Cluster) -> None:
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
+    grant(cluster, leader, LEASE_ID, ttl_s=2)
+    cluster.run(lifetime_ms(2) / 1000 - 0.05)
+    keep_alive(cluster, leader, OTHER_ID)
+    assert keep_alive(cluster, follower, LEASE_ID) == 2
+
+
 def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, follower, LEASE_ID)

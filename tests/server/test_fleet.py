@@ -1,0 +1,128 @@
+"""What many services, each with a lease and a watch, cost whole servers, and how they get through a restart."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from random import Random
+
+import pytest
+from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, PutRequest
+
+from benchmarks.fleet.services import MEMBERS_PREFIX, Fleet
+from benchmarks.load.channel import Channel
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+TTL_S = 2
+SLOTS_PER_SECOND_MAX = 11
+AT_ONCE_S = 0.02
+
+
+@asynccontextmanager
+async def running_fleet(endpoints: list[str], size: int, *, ttl_s: int = TTL_S) -> AsyncIterator[Fleet]:
+    async with Fleet(endpoints, size, ttl_s=ttl_s) as fleet:
+        await fleet.wait_renewed()
+        yield fleet
+
+
+@asynccontextmanager
+async def connect(endpoint: str) -> AsyncIterator[Channel]:
+    host, _, port = endpoint.rpartition(":")
+    _, channel = await asyncio.get_running_loop().create_connection(Channel, host, int(port))
+    try:
+        yield channel
+    finally:
+        channel.close()
+
+
+async def time_renewal(channel: Channel, lease_id: int) -> float:
+    started_at = time.monotonic()
+    await channel.call("Lease/LeaseKeepAlive", LeaseKeepAliveRequest(ID=lease_id))
+    return time.monotonic() - started_at
+
+
+async def count_slots_per_second(cluster: VirtualCluster, *, seconds: float = 3) -> float:
+    store = cluster.node(cluster.leader).store
+    before = store.applied_end
+    await asyncio.sleep(seconds)
+    return (store.applied_end - before) / seconds
+
+
+@pytest.mark.parametrize("size", [15, 100])
+async def test_idle_fleet_takes_ten_slots_a_second_whatever_its_size(virtual_cluster: VirtualCluster, size: int):
+    async with running_fleet(virtual_cluster.endpoints, size) as fleet:
+        assert await count_slots_per_second(virtual_cluster) <= SLOTS_PER_SECOND_MAX
+        await fleet.wait_renewed()
+        assert not fleet.lost_leases
+
+
+async def test_independent_renewals_on_one_connection_share_slots_too(virtual_cluster: VirtualCluster) -> None:
+    """A proxy's connection looks like this."""
+    lease = await virtual_cluster.client().grant_lease(60)
+    random = Random(0)
+    async with connect(virtual_cluster.endpoint(1)) as channel, asyncio.TaskGroup() as tasks:
+        counting = tasks.create_task(count_slots_per_second(virtual_cluster))
+        while not counting.done():
+            tasks.create_task(time_renewal(channel, lease.lease_id))
+            await asyncio.sleep(random.uniform(0, 0.03))
+    assert counting.result() <= SLOTS_PER_SECOND_MAX
+
+
+async def test_lone_renewal_is_answered_at_once(virtual_cluster: VirtualCluster) -> None:
+    lease = await virtual_cluster.client().grant_lease(TTL_S)
+    for endpoint in virtual_cluster.endpoints:
+        async with connect(endpoint) as channel:
+            for pause_s in (0.15, 0.45):  # the second ends just after a tick of the lease clock
+                assert await time_renewal(channel, lease.lease_id) < AT_ONCE_S
+                await asyncio.sleep(pause_s)
+
+
+async def test_loop_of_renewals_does_not_wait_for_the_slots_of_a_fleet(virtual_cluster: VirtualCluster) -> None:
+    lease = await virtual_cluster.client().grant_lease(60)
+    async with running_fleet(virtual_cluster.endpoints, 30):
+        for endpoint in virtual_cluster.endpoints:
+            async with connect(endpoint) as channel:
+                waits_s = [await time_renewal(channel, lease.lease_id) for _ in range(10)]
+            assert sum(wait_s > AT_ONCE_S for wait_s in waits_s) <= 2
+
+
+async def test_stopping_node_admits_nobody_and_sheds_its_clients_gradually(virtual_cluster: VirtualCluster) -> None:
+    node_id = virtual_cluster.followers[0]
+    endpoint = virtual_cluster.endpoint(node_id)
+    frontend = virtual_cluster.frontend(node_id)
+    async with running_fleet([endpoint], 100, ttl_s=60), connect(endpoint) as newest:
+        await time_renewal(newest, lease_id=1)
+        stopping = asyncio.create_task(virtual_cluster.terminate(node_id))
+        await until(lambda: frontend.connections < 90)
+
+        assert frontend.connections > 50
+        await newest.call("KV/Put", PutRequest(key=b"still served"))
+        with pytest.raises(ConnectionRefusedError):
+            async with connect(endpoint):
+                pass
+        await stopping
+
+
+async def test_fleet_keeps_its_keys_in_a_rolling_restart(virtual_cluster: VirtualCluster) -> None:
+    async with running_fleet(virtual_cluster.endpoints, 30, ttl_s=10) as fleet:
+        revision = virtual_cluster.node(virtual_cluster.leader).store.revision
+        for node_id in virtual_cluster.node_ids:
+            await virtual_cluster.restart(node_id)
+            await virtual_cluster.settled()
+        await fleet.wait_renewed()
+
+        assert (await virtual_cluster.client().get(MEMBERS_PREFIX, prefix=True)).count == 30
+        assert virtual_cluster.node(virtual_cluster.leader).store.revision == revision
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_fleet_counts_and_replaces_a_lost_lease(virtual_cluster: VirtualCluster) -> None:
+    """Without this, the other tests and the benchmark could report no losses because they see none."""
+    leases = virtual_cluster.node(1).store.leases
+    async with running_fleet(virtual_cluster.endpoints, 3) as fleet:
+        await virtual_cluster.client().revoke_lease(leases.all()[0].id)
+        await fleet.wait_renewed()
+        assert (fleet.lost_leases, leases.count) == (1, 3)

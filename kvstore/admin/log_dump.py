@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from kvstore.acceptor_log.errors import CorruptLog, MissingRecord, StorageError
 from kvstore.acceptor_log.opening import try_read_meta
@@ -138,11 +138,20 @@ def _format_corrupt_value(row: LogRow) -> dict[str, Any]:
 def _format_value(value: Value) -> dict[str, Any]:
     match value:
         case Payload(data):
-            return {"commands": [_to_json(entry) for entry in decode_batch(data).entries]}
+            return _format_payload(data)
         case Configuration():
             return {"configuration": {"epoch": value.epoch, "voters": value.voters, "learners": value.learners}}
         case Noop():
             return {"noop": True}
+
+
+def _format_payload(data: bytes) -> dict[str, Any]:
+    """Decode the server's commands. Other users of the Paxos library have their own, which are shown as they are."""
+    with suppress(DecodeError):
+        batch = decode_batch(data)
+        if batch.entries or batch.HasField("origin"):  # other bytes may parse too, as unknown fields
+            return {"commands": [_to_json(entry) for entry in batch.entries]}
+    return {"value": _to_json(data)}
 
 
 def _to_json(content: Any) -> Any:

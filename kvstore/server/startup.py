@@ -305,6 +305,17 @@ class Startup:
 
     async def _join(self) -> None:
         config = self._config
+        # Check this before waiting for the endpoints, which may be restored nodes that in turn wait for this one.
+        is_restored = self._store.applied_end > 0 and not self._store.configurations()
+        if is_restored and not must_rejoin(self._log):
+            remedy = "the same --peers, and neither --join nor --replace"
+            if config.name:
+                remedy = "the same --initial-cluster, and --initial-cluster-state new"
+            raise ClusterMismatch(
+                f"{config.data_dir} was restored from a backup, so it cannot join a cluster. To start the restored "
+                f"cluster, give all restored nodes {remedy}. To add this node to a cluster that is already running, "
+                "join with an empty directory"
+            )
         joiner = Joiner(
             self._log,
             address=self._own_address(),

@@ -160,3 +160,14 @@ def test_unreadable_file_is_reported(directory: Path) -> None:
     result, records = dump_log(directory)
     assert result.exit_code == 1
     assert records == [{"corruption": "the acceptor log is unreadable at its start: file is not a database"}]
+
+
+def test_values_of_another_state_machine_are_shown_as_they_are(tmp_path: Path) -> None:
+    values = {b'{"key": "a"}': '{"key": "a"}', b"x1": "x1", b"\xff\x00": "0xff00"}
+    log = open_sqlite_acceptor_log(tmp_path / "node")
+    for slot, data in enumerate(values):
+        log.append(write(accept(slot, round_=1, data=data)))
+    log.close()
+    result, records = dump_log(tmp_path / "node")
+    assert result.exit_code == 0
+    assert [record["value"] for record in records] == list(values.values())

@@ -92,7 +92,8 @@ groups:
       - alert: KvstoreDiskSpaceLow
         expr: |
           kvstore_disk_free_bytes{job=~".*kvstore.*"}
-          < 2 * kvstore_disk_free_min_bytes{job=~".*kvstore.*"} + etcd_mvcc_db_total_size_in_bytes{job=~".*kvstore.*"}
+          < 2 * kvstore_disk_free_min_bytes{job=~".*kvstore.*"}
+          + etcd_mvcc_db_total_size_in_bytes{job=~".*kvstore.*"} / 4
         for: 1m
         labels: { severity: warning }
         annotations:

@@ -151,6 +151,13 @@ class DataDirectory:
             os.close(self._lock_fd)
             self._lock_fd = None
 
+    def delete_state(self) -> None:
+        """Durably delete the state database, which must be closed. The directory must be locked."""
+        with translate_os_errors(self.state):
+            for file in (self.state, *self.path.glob("state.db-*")):
+                file.unlink(missing_ok=True)
+            sync_directory(self.path)
+
     def acceptor_log_bytes(self) -> int:
         """Return the total size of the acceptor log's files."""
         files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)

@@ -27,6 +27,16 @@ _INODES_MIN: Final = 16  # a first start creates about a dozen files
 _HYSTERESIS: Final = 1.125  # a node is no longer low at this multiple of the minimum
 _RETRY_S_MAX: Final = 60.0
 
+_VOLUME_QUOTAS: Final = 4
+_VOLUME_EXTRA_MIB: Final = 256
+VOLUME_ADVICE: Final = f"{_VOLUME_QUOTAS} times the quota plus {_VOLUME_EXTRA_MIB} MiB"
+"""`advised_volume_bytes` in words."""
+
+
+def advised_volume_bytes(quota_bytes: int) -> int:
+    """Return the space that a node's data directory needs. `docs/reference/limits.md` derives it."""
+    return _VOLUME_QUOTAS * quota_bytes + _VOLUME_EXTRA_MIB * _MIB
+
 
 class Usage(NamedTuple):
     """What a volume has left. `reserve_bytes` is the size of the reserve file, which `free_bytes` does not include."""

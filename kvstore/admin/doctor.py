@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from http.client import BadStatusLine, HTTPException
+from math import inf
 from ssl import SSLContext
 from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
@@ -19,11 +20,13 @@ from kvclient.types import EndpointStatus, Member
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from kvstore.acceptor_log.space import VOLUME_ADVICE, advised_volume_bytes
 from kvstore.replica.leadership.health import judge
 from kvstore.replica.leadership.member_state import Impairment
 
 _SYNC_MEAN_MAX_S: Final = 0.05
 _QUOTA_FRACTION_MAX: Final = 0.8
+_VOLUME_FRACTION_MIN: Final = 0.9  # the metrics leave out the WAL and what the file system keeps for itself
 _EXPIRY_MIN_S: Final = 30 * 86400
 _CLOCK_OFFSET_MAX_S: Final = 1.0
 
@@ -202,9 +205,7 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
         if node.value(used) > _QUOTA_FRACTION_MAX * node.value(quota):
             problem = f"the {name} is at {node.value(used) / node.value(quota):.0%} of its quota"
             yield Finding(problem, f"delete keys and compact, or raise {flag}", is_about_space=True)
-    free_bytes = node.value("kvstore_disk_free_bytes")
-    if free_bytes < 2 * node.value("kvstore_disk_free_min_bytes") + node.value("etcd_mvcc_db_total_size_in_bytes"):
-        yield Finding(f"only {free_bytes / 2**20:.0f} MiB of disk space are free", "free space, or enlarge the volume")
+    yield from _diagnose_volume(node)
     for sample in node.samples:
         labels = sample.labels
         left_s = sample.value - time.time()
@@ -214,3 +215,18 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
         elif sample.name == "kvstore_tls_certificate_expiry_timestamp_seconds" and left_s < _EXPIRY_MIN_S:
             name = f"the {labels['certificate']} certificate of the {labels['port']} port"
             yield Finding(f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it")
+
+
+def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:
+    """Find a volume that is nearly full, or too small for what the store holds. Most stores never near their quota."""
+    free_bytes = node.value("kvstore_disk_free_bytes")
+    volume_bytes = free_bytes + node.value("etcd_mvcc_db_total_size_in_bytes") + node.value("kvstore_log_size_bytes")
+    quota_bytes = node.value("etcd_server_quota_backend_bytes")
+    used_bytes = int(min(node.value("etcd_mvcc_db_total_size_in_use_in_bytes"), quota_bytes))
+    is_too_small = used_bytes > 0 and volume_bytes < _VOLUME_FRACTION_MIN * advised_volume_bytes(used_bytes)
+    if is_too_small or free_bytes < 2 * node.value("kvstore_disk_free_min_bytes"):
+        problem = f"it has only {volume_bytes / 2**20:.0f} MiB of disk space, with {free_bytes / 2**20:.0f} MiB free"
+        remedy = "free space, or enlarge the volume"
+        if quota_bytes < inf:
+            remedy += f": a node needs {advised_volume_bytes(int(quota_bytes)) / 2**20:.0f} MiB, {VOLUME_ADVICE}"
+        yield Finding(problem, remedy)

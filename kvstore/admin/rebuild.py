@@ -40,8 +40,8 @@ def delete_state(data_dir: Path, *, is_log_reset: bool = False) -> None:
     try:
         if directory.diverged_marker.exists() and not is_log_reset:
             raise AdminError(f"the history in {data_dir} has diverged, so its acceptor log must go too; add --log")
-        for file in (directory.state, *data_dir.glob("state.db-*"), directory.diverged_marker):
-            file.unlink(missing_ok=True)
+        directory.delete_state()
+        directory.diverged_marker.unlink(missing_ok=True)
         sync_directory(data_dir)
     finally:
         directory.unlock()

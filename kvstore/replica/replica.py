@@ -549,6 +549,7 @@ class Replica:
             proposals=self._proposals,
             applier=applier,
             log_queue=self.log_queue,
+            scheduler=self._scheduler,
             reads=self._reads,
             leases=self._leases,
             send=self._send,

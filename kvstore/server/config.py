@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from kvstore.acceptor_log.opening import read_node_id, try_read_meta
+from kvstore.acceptor_log.space import VOLUME_ADVICE
 from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.callers import MEMORY_BYTES_MAX
 from kvstore.net import is_wildcard
@@ -205,7 +206,7 @@ class ServerConfig:
     quota_bytes: int | None = setting(
         QUOTA_BYTES,
         "Bytes of keys, values, history and leases above which writes that add data are rejected (NOSPACE alarm). "
-        "Plan for a database file of three times this size. 0 disables the quota.",
+        f"The data volume needs {VOLUME_ADVICE}. 0 disables the quota.",
         name="quota_backend_bytes",
         parse=_parse_quota,
     )

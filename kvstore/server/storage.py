@@ -15,6 +15,7 @@ from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
 from kvstore.acceptor_log.opening import reassign_unused_log
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.snapshot.files import DiskSnapshotFiles
+from kvstore.peers.snapshot.install import StateInTheWay
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.recovery.replica import check_not_diverged, open_log, open_store, reset_log_if_removed
 from kvstore.server.config import ServerConfig
@@ -85,6 +86,8 @@ async def open_storage(
     try:
         with closing(store):
             yield storage
+        if supervisor.failure.done() and isinstance(supervisor.failure.result(), StateInTheWay):
+            log.directory.delete_state()
     finally:
         _close_log(storage, supervisor)
 

@@ -279,7 +279,7 @@ class StoreMaintainer(StoreReader):
         """
         if not (self._gc.has_garbage and self._may_free_space):
             return self._gc.has_garbage
-        if self._is_garbage_collection_paused and not ignore_pause:
+        if self.is_garbage_collection_paused and not ignore_pause:
             return True
         with self._transaction():
             self._gc.step(rows_max)
@@ -320,12 +320,12 @@ class StoreMaintainer(StoreReader):
         """Whether `collect_garbage` and `vacuum` must wait for a read, a snapshot or a checkpoint."""
         if self.phase is Phase.CHECKPOINTING or self.scattered_writes.is_at_limit:
             return True
-        return self._gc.has_garbage and (self._gc.is_blocked or self._is_garbage_collection_paused)
+        return self._gc.has_garbage and (self._gc.is_blocked or self.is_garbage_collection_paused)
 
     def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
         """Ask that no row be deleted until `owner` resumes collection, or `used_pages_bytes` exceeds `size_bytes_max`.
 
-        Urgent collection ignores this, so the owner must still watch `history_version`.
+        Collection that cannot wait ends all pauses, so the owner must still watch `history_version`.
         """
         self._gc.pause(owner, size_bytes_max=size_bytes_max)
 
@@ -334,7 +334,8 @@ class StoreMaintainer(StoreReader):
         self._gc.paused_by.discard(owner)
 
     @property
-    def _is_garbage_collection_paused(self) -> bool:
+    def is_garbage_collection_paused(self) -> bool:
+        """Whether a `pause_garbage_collection` is in effect."""
         return bool(self._gc.paused_by) and self.used_pages_bytes() <= self._gc.paused_size_bytes_max
 
     @property

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from kvclient import Client
 
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
@@ -40,7 +41,7 @@ from tests.e2e.load import WriteLoad
 from tests.e2e.nodes import Node
 from tests.e2e.verify import check_read_back, check_revision_order
 from tests.seeds import fresh
-from tests.waiting import block_until
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = pytest.mark.e2e
 
@@ -218,3 +219,37 @@ def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     cluster.restart(victim)
     set_test_keys_to(cluster, 1)
     check_test_keys_on_all_nodes(cluster, value=1)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mount")
+def test_follower_without_room_for_two_databases_catches_up(tmp_path: Path) -> None:
+    flags = (*SHORT_LOG_RETENTION, "--disk-free-min-mib=4")
+    with (
+        mounted_tmpfs(tmp_path / "3", size_mib=100),
+        run_cluster(tmp_path, flags=flags) as cluster,
+        connect(cluster, 3) as follower,
+        connect(cluster, 1, 2) as others,
+    ):
+        for number in range(32):
+            follower.put(f"large/{number}", bytes(1_000_000))
+        cluster.kill(3)
+        for _ in range(4):
+            others.put("large/0", bytes(1_000_000))
+        others.put("small", "new")
+        restart_to_drop_send_queues(cluster)
+        cluster.restart(3)
+        cluster.wait_settled()
+        assert get_value(follower, "small") == b"new"
+        assert cluster.log_path(3).read_text().count("deleted the outdated state.db") == 1
+
+
+@pytest.mark.slow
+def test_restored_node_with_join_is_told_to_use_peers(nodes: dict[int, Node], tmp_path: Path) -> None:
+    one, two = nodes[1], nodes[2]
+    one.start("--id=1", f"--peers=1={one.peer_address}").wait_voting()
+    with Client(one.client_address, timeout=WAIT_S) as client:
+        client.maintenance.snapshot(tmp_path / "backup.db")
+    one.kill()
+    kv_admin("restore", tmp_path / "backup.db", "--data-dir", two.directory)
+    assert "the same --peers" in two.join(node_id=2, via=one).wait_exit(status=2)

@@ -56,8 +56,18 @@ MUTANTS: Final = (
     ),
     Mutant(
         "refuses writes for the sake of a snapshot",
-        Edit(GarbageCollectionScheduler.run_due, "is_urgent and is_leader", "False"),
+        Edit(GarbageCollectionScheduler.run_due, "is_leader and pressure >= Pressure.ABORT_TRANSFERS", "False"),
         test=f"{_REPLICA}::test_snapshot_holds_back_garbage_only_while_the_leader_can_afford_it",
+    ),
+    Mutant(
+        "lets writes outrun garbage collection",
+        Edit(GarbageCollectionScheduler._charge_for_new_rows, "2 * new_bytes", "0"),
+        test="tests/server/test_volume_size.py::test_writer_on_a_slow_disk_is_slowed_and_not_refused",
+    ),
+    Mutant(
+        "lets writes outrun a backup",
+        Edit(Quota.delay_after_s, "self.pressure() < Pressure.SAVE_ROOM", "True"),
+        test="tests/server/test_volume_size.py::test_rows_of_just_over_half_a_page",
     ),
     Mutant(
         "copies records for a stalled log without limit",

@@ -24,7 +24,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a slow snapshot receiver fill the sender's disk",
-        Edit(Store._is_garbage_collection_paused, "self.used_pages_bytes() <= self._gc.paused_size_bytes_max", "True"),
+        Edit(Store.is_garbage_collection_paused, "self.used_pages_bytes() <= self._gc.paused_size_bytes_max", "True"),
         test=f"{_SCENARIOS}::test_sender_without_room_deletes_compacted_history_despite_a_transfer",
     ),
     Mutant(
@@ -75,6 +75,16 @@ MUTANTS: Final = (
         test=f"{_SCENARIOS}::test_node_without_room_says_so_and_waits_for_room[False-True]",
     ),
     Mutant(
+        "keeps an outdated state that leaves no room for a snapshot",
+        Edit(SnapshotFetcher._would_fit_without_state, "self._store.size_bytes()", "0"),
+        test=f"{_SCENARIOS}::test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot[True]",
+    ),
+    Mutant(
+        "deletes its state although the snapshot still does not fit",
+        Edit(SnapshotFetcher._would_fit_without_state, "self._store.size_bytes()", "(1 << 40)"),
+        test=f"{_SCENARIOS}::test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot[False]",
+    ),
+    Mutant(
         "asks only the members that it knew for its first snapshot",
         Edit(ClusterContact.refresh_membership, "*await self._find_seeds()", ""),
         test=f"{_SCENARIOS}::test_joiner_finishes_after_every_member_that_it_knew_was_replaced[--join]",
@@ -86,7 +96,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "begins a snapshot in the middle of a slot",
-        Edit(SnapshotSender.stream, "store.phase is not Phase.IN_SLOT", "True"),
+        Edit(SnapshotSender._wait_until_ready, "store.phase is Phase.IN_SLOT", "False"),
         test="tests/server/test_store_phases.py::test_node_survives[in_slot-back_up]",
     ),
 )

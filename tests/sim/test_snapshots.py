@@ -250,6 +250,32 @@ def test_node_without_room_says_so_and_waits_for_room(has_state: bool, fills_up_
     check_caught_up(world, lagging, b"old")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("would_fit", [True, False])
+def test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot(would_fit: bool) -> None:
+    world = start_world(log_slots_max=32, cached_slots_max=8)
+    leader = wait_for_election(world)
+    write_keys(world, bytes(5000))
+    wait_until_caught_up(world)
+    lagging = any_follower(world)
+    machine = world.machines[lagging]
+    acceptor_id = machine.disk.acceptor_id
+    state_bytes = machine.store.size_bytes()
+    world.crash(lagging)
+    write_keys(world, b"new")
+    growth_bytes = world.machines[leader].store.size_bytes() - state_bytes
+    leave_available(machine, MARGIN_BYTES + (growth_bytes + state_bytes // 2 if would_fit else 0))
+    world.restart(lagging)
+    wait(world, lambda: installs(world) or machine.snapshot_problem)
+    assert installs(world) == would_fit
+    if not would_fit:
+        assert machine.is_up
+        assert machine.store.get(b"0")[0] == bytes(5000)
+        machine.disk.volume.clear()
+    check_caught_up(world, lagging, b"new")
+    assert machine.disk.acceptor_id == acceptor_id
+
+
 @pytest.mark.parametrize("learns_from", ["--join", "a member that dials it"])
 def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(learns_from: str) -> None:
     world = world_with_spares(1)

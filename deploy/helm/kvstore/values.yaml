@@ -32,11 +32,10 @@ networkPolicy:
   clientsFrom: [] # the release's own pods always may
   metricsFrom: []
 
-# Each node's volume. Leave room for twice the database: a node that lags far behind downloads a second one.
-# Keys and history may take 8 GiB by default, and a busy database's file two to three times as much as they do.
+# Each node's volume needs 4 times the quota plus 256 MiB. The quota is 8 GiB by default (--quota-backend-bytes).
 # These settings cannot be changed after installation.
 storage:
-  size: 32Gi
+  size: 35Gi # the file system keeps some for itself
   className: "" # by default the cluster's default class
 
 tls:
@@ -53,7 +52,7 @@ backup:
   enabled: true
   schedule: "17 */6 * * *"
   keep: 8
-  size: 128Gi # must hold one more backup than `keep`; that of a full, busy store can take 1.5 times the quota
+  size: 180Gi # must hold one more backup than `keep`; that of a full, busy store can take 2.5 times the quota
   className: ""
   existingClaim: "" # use this PersistentVolumeClaim instead of creating one
   shell: false # run the pod RELEASE-backup-shell, for `kubectl cp` to and from /backups

@@ -8,6 +8,9 @@ has shown that the disk works.
 
 Installing a snapshot discards the node's log, so the log is preferred: a download is abandoned as soon as the node
 applies a slot by other means.
+
+A volume need not hold two databases. If the snapshot fits only in the place of the outdated state, the node deletes
+that and starts again, as after `kv-admin rebuild`. It keeps its promises and votes, which are in the log.
 """
 
 import asyncio
@@ -65,6 +68,10 @@ class SnapshotFiles(Protocol):
         """Switch `store` to the download, atomically and durably."""
 
 
+class StateInTheWay(Exception):
+    """The node must delete its outdated state and start again, to have room for a snapshot."""
+
+
 class _NotNeeded(Exception):
     """The snapshot would not help."""
 
@@ -94,7 +101,7 @@ class SnapshotFetcher:
         self._on_installed = on_installed
         self._run_blocking = run_blocking
         self._offer: asyncio.Future[AcceptorId] | None = None
-        self._is_serving = False
+        self._replica: Replica | None = None  # None while the node is starting
         self._lacks_room = False
         self._applied_end = self._min_applied_end = 0  # the store's when the download began, and the least that helps
         self._writer: SnapshotWriter | None = None
@@ -132,8 +139,12 @@ class SnapshotFetcher:
             self._offer.set_result(source)
 
     async def run(self, replica: Replica, post: Post) -> None:
-        """Install the snapshots that peers offer to a running replica, until cancelled."""
-        self._is_serving = True
+        """Install the snapshots that peers offer to a running replica, until cancelled.
+
+        Raises:
+            StateInTheWay: If a peer has begun to send a snapshot that fits only in the place of the state.
+        """
+        self._replica = replica
         try:
             while True:
                 source = await self._next_offer()
@@ -284,7 +295,8 @@ class SnapshotFetcher:
             self._writing = asyncio.ensure_future(self._run_blocking(self._create_writer))
 
     def _create_writer(self) -> None:
-        self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=self._is_serving)
+        is_serving = self._replica is not None
+        self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=is_serving)
 
     def _discard(self) -> None:
         self._writer = None
@@ -312,12 +324,12 @@ class SnapshotFetcher:
         room_bytes = self._room_bytes
         # If the snapshot seems to fit although it did not, wait until there is more room than there was.
         needed_bytes = self._summary.size_bytes + (room_bytes if room_bytes >= self._summary.size_bytes else 0)
+        if self._would_fit_without_state(self._summary.size_bytes):
+            raise StateInTheWay(f"a snapshot of {self._summary.size_bytes} bytes does not fit beside it")
         reason = (
             f"no room for a snapshot of {self._summary.size_bytes} bytes: "
             f"free another {needed_bytes - room_bytes} bytes on the data volume, or enlarge it"
         )
-        if self._is_serving:
-            reason += "; or stop this node and delete its outdated state with kv-admin rebuild"
         if not self._lacks_room:
             logger.error("cannot fetch a snapshot", extra={"reason": reason})
         self._lacks_room = True
@@ -328,6 +340,13 @@ class SnapshotFetcher:
                 self._on_enough_room()
             if not self._lacks_room or self._room_bytes >= needed_bytes:
                 return
+
+    def _would_fit_without_state(self, size_bytes: int) -> bool:
+        if self._replica is None or self._replica.is_quarantined or self._has_log_resumed:
+            return False
+        if self._replica.status().first_slot == 0:  # the next start would build the same state again from the log
+            return False
+        return size_bytes <= self._room_bytes + self._store.size_bytes()
 
     def _on_enough_room(self) -> None:
         if self._lacks_room:

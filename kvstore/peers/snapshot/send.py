@@ -3,9 +3,9 @@
 Nothing is written to disk or cached. A worker thread reads and verifies the next frame while this one is being sent.
 
 A transfer pauses garbage collection, and one to a peer also keeps the log from being truncated, because the peer needs
-the slots that follow the snapshot. Each of the two may use a quarter of the disk's spare space, and lapses if the
+the slots that follow the snapshot. Each of the two may use half of the disk's spare space, and lapses if the
 receiver stops reading. The transfer then fails instead of the node. So it does before a leader would refuse writes
-because of its garbage (`Quota.is_short_of_collection`).
+because of its garbage (`Pressure`).
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from kvstore.paxos.types import Slot
 from kvstore.peers.snapshot.stream import FRAME_ROWS_MAX, Frame, FrameKind, SnapshotReader
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.replica.replica import Replica
+from kvstore.replica.storage.quota import Pressure
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.store import Phase, StoreMaintainer
 
@@ -34,7 +35,7 @@ RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 _CORRUPT: Final = "this node's data is corrupt"
 _CHUNK_BYTES: Final = 256 << 10
-_ROOM_DIVISOR: Final = 4
+_GC_POLL_S: Final = 0.05
 _GC_PAUSE_S: Final = 10.0  # after the last chunk was taken; long enough for a peer to reconnect and resume
 _LOG_PIN_S: Final = 30.0  # long enough for a peer to install the snapshot and fetch the slots after it
 
@@ -102,23 +103,21 @@ class SnapshotSender:
         replica = self._replica
         store = self._store
         transfer = object()
-        while True:
-            await between_iterations(self._post, lambda _now: None)
-            if replica.is_quarantined:
-                raise SnapshotTransferError(_CORRUPT)
-            if store.phase is not Phase.IN_SLOT:
-                break
+        await self._wait_until_ready()
+        version = store.history_version
         end = Slot(store.applied_end)
-        allowance_bytes = self._room_bytes() // _ROOM_DIVISOR
+        allowance_bytes = self._room_bytes() // 2
         size_bytes_max = store.used_pages_bytes() + allowance_bytes
         gc_timeout = _Timeout(_GC_PAUSE_S, partial(store.resume_garbage_collection, transfer))
         log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))
 
         def hold() -> None:
-            store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
+            if store.history_version == version:  # otherwise the transfer fails at its next frame
+                store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
             gc_timeout.restart()
             if request is not None:
-                replica.log_retention.pin(transfer, end, extra_bytes_max=allowance_bytes)
+                # The log counts its values, whose pages may be only half full.
+                replica.log_retention.pin(transfer, end, extra_bytes_max=allowance_bytes // 2)
                 log_timeout.restart()
 
         hold()
@@ -137,6 +136,19 @@ class SnapshotSender:
         finally:
             if not may_be_resumed:
                 store.resume_garbage_collection(transfer)
+
+    async def _wait_until_ready(self) -> None:
+        """Return between two slots, once garbage collection has caught up or is paused for another transfer anyway."""
+        store = self._store
+        while True:
+            await between_iterations(self._post, lambda _now: None)
+            if self._replica.is_quarantined:
+                raise SnapshotTransferError(_CORRUPT)
+            if store.phase is Phase.IN_SLOT:
+                continue
+            if self._replica.quota.pressure() < Pressure.SAVE_ROOM or store.is_garbage_collection_paused:
+                return
+            await asyncio.sleep(_GC_POLL_S)
 
     @property
     def _history_version(self) -> str:

@@ -21,6 +21,7 @@ from kvstore.replica.requests.linearizable_reads import LinearizableReads, Remot
 from kvstore.replica.requests.write_queue import ReceivedForward
 from kvstore.replica.requests.writes import Proposals, WritePipeline
 from kvstore.replica.steps import ClientResponse, ReadAllowed
+from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.state.reader import StoreReader
 
@@ -40,6 +41,7 @@ class Router:
         proposals: Proposals,
         applier: Applier,
         log_queue: LogQueue,
+        scheduler: DiskScheduler,
         reads: LinearizableReads,
         leases: LeaseManager,
         send: Callable[[AcceptorId, Forward | ForwardRejected | ReadIndex | ReadIndexReply], None],
@@ -51,6 +53,7 @@ class Router:
         self._proposals = proposals
         self._applier = applier
         self._log_queue = log_queue
+        self._scheduler = scheduler
         self._reads = reads
         self._leases = leases
         self._renewals = leases.renewals
@@ -176,8 +179,8 @@ class Router:
 
     @property
     def _is_behind(self) -> bool:
-        """Whether to hold back proposals, so that slots are decided no faster than they are applied and logged."""
-        return self._applier.has_backlog or self._log_queue.is_full
+        """Whether to hold back proposals, so that they do not outrun applying, logging or garbage collection."""
+        return self._applier.has_backlog or self._log_queue.is_full or self._scheduler.is_collection_owed
 
     def flush_writes(self, now: float) -> None:
         """Propose or forward all queued writes at once, without using the store. `Quarantine` needs this."""

@@ -315,19 +315,21 @@ class Proposals:
         self._log_queue = log_queue
         self._config = config
         self._next_batch_number = 1
+        self._delayed_until = -inf
         self.stopwatch = stopwatch
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     def next_proposal_at(self) -> float:
-        """Return until when the queued writes wait for their batch to grow."""
+        """Return until when the queued writes wait for their batch to grow, or for `Quota.delay_after_s`."""
         if not self._paxos.proposal_capacity:
             return inf
         in_flight = sum(proposal.request_count for proposal in self.in_flight.values())
-        return self._writes.queue.due_at(
+        due_at = self._writes.queue.due_at(
             in_flight=in_flight,
             round_trip_s=self._paxos.round_trip_timeout_s,
             is_log_syncing=self._log_queue.syncing_since < inf,
         )
+        return max(due_at, self._delayed_until)
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
@@ -336,6 +338,8 @@ class Proposals:
                 return
             self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()])
             self.propose(proposal, now)
+            delay_s = self._quota.delay_after_s(proposal.batch)
+            self._delayed_until = now + delay_s if delay_s else -inf
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""

@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.paxos.types import Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.storage.log_truncation import LogRetention
-from kvstore.replica.storage.quota import Quota
+from kvstore.replica.storage.quota import Pressure, Quota
 from kvstore.state.store import StoreMaintainer
 
 _COMMIT_INTERVAL_S: Final = 0.1
@@ -21,6 +21,7 @@ _GC_ROWS: Final = 128  # rows to garbage-collect per step, plus one for each row
 _GC_EXTRA_ROWS_MAX: Final = 4096
 _GC_WRITES_MIN: Final = 32  # scattered writes per checkpoint; a slow cloud volume needs a quarter of a second for them
 _GC_CHECKPOINT_S: Final = 0.1
+_GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writes that follow a huge delete
 
 
 class GarbageCollectionScheduler:
@@ -29,6 +30,9 @@ class GarbageCollectionScheduler:
     Nothing is applied during a checkpoint, and what collection adds to one depends on the disk and on how scattered the
     rows are. It therefore starts with few `ScatteredWrites` per checkpoint, goes on with as many as take
     `_GC_CHECKPOINT_S`, and after each checkpoint leaves the disk to clients for twice as long as that took.
+
+    Writes can outrun that. From `Pressure.KEEP_PACE` on, collection does not pause, and owes two bytes for each byte
+    that is written, however scattered the rows are. The second byte wins back the room that a transfer has used.
     """
 
     def __init__(self, store: StoreMaintainer, quota: Quota) -> None:
@@ -36,6 +40,7 @@ class GarbageCollectionScheduler:
         self._quota = quota
         self._compacted_revision = store.compacted_revision  # as of the previous step
         self._key_change_count = store.key_change_count  # its growth measures the write rate
+        self._written_bytes = self._count_written_bytes()
         self._writes = store.scattered_writes
         self._writes.limit = self._writes_max = float(_GC_WRITES_MIN)
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
@@ -55,7 +60,9 @@ class GarbageCollectionScheduler:
         if self.must_wake:
             self.next_deadline = now
             self._key_change_count = store.key_change_count
-        is_urgent = store.has_garbage and self._quota.is_short_of_collection()
+        pressure = self._quota.pressure()
+        is_urgent = pressure >= Pressure.KEEP_PACE
+        self._charge_for_new_rows(is_urgent=is_urgent)
         if now < self.next_deadline and not is_urgent:
             return False
         new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
@@ -64,12 +71,27 @@ class GarbageCollectionScheduler:
         # Leave a new compaction to the next step: it could cover just-applied changes that watchers have yet to read.
         with store.pin(self._compacted_revision):
             rows_max = _GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else new_rows)
-            more = store.collect_garbage(rows_max=rows_max, ignore_pause=is_urgent and is_leader) or store.vacuum()
+            ignore_pause = is_leader and pressure >= Pressure.ABORT_TRANSFERS
+            more = store.collect_garbage(rows_max=rows_max, ignore_pause=ignore_pause) or store.vacuum()
+        if not store.has_garbage or store.is_garbage_collection_blocked:
+            self._writes.owed_bytes = 0  # or writes would wait for the end of a read or a transfer
         self._compacted_revision = store.compacted_revision
         self.next_deadline = now + _GC_INTERVAL_S if more else inf
         if not more:
             self._writes.limit = self._writes_max = _GC_WRITES_MIN  # the disk may be slower next time
-        return not more or self._writes.is_at_limit
+        return not more or self._writes.count >= self._writes.limit
+
+    def _charge_for_new_rows(self, *, is_urgent: bool) -> None:
+        """Add what was written since the previous call to the debt, which exists only while collection is urgent."""
+        written_bytes = self._count_written_bytes()
+        new_bytes = max(written_bytes - self._written_bytes, 0)  # a snapshot restarts the count
+        self._written_bytes = written_bytes
+        owed_bytes = max(self._writes.owed_bytes, 0) + 2 * new_bytes
+        self._writes.owed_bytes = min(owed_bytes, _GC_OWED_BYTES_MAX) if is_urgent else 0
+
+    def _count_written_bytes(self) -> int:
+        index = self._store.key_index
+        return index.live_bytes + index.history_in_database.total_bytes
 
     def on_checkpointed(self, now: float, *, duration_s: float) -> None:
         """Adapt the pace to a checkpoint that has just ended."""
@@ -123,6 +145,11 @@ class DiskScheduler:
         self.checkpointing_since = inf
         self._truncation_target = first_slot
 
+    @property
+    def is_collection_owed(self) -> bool:
+        """Whether garbage collection has yet to make up for the last writes, so that the next ones should wait."""
+        return self._store.scattered_writes.owed_bytes > 0
+
     def wake_collector(self, now: float, *, has_history_grown: bool) -> None:
         """Make garbage collection due if it has new work, or may have become urgent."""
         if has_history_grown or self._collector.must_wake:
@@ -165,7 +192,7 @@ class DiskScheduler:
             self._uncommitted_bytes = 0
         if has_collected or self._store.is_checkpoint_due():
             self.needs_checkpoint = True
-        self.due_at = min(self._collector.next_deadline, self._commit_at)
+        self.due_at = now if self.is_collection_owed else min(self._collector.next_deadline, self._commit_at)
 
     def begin_checkpoint(self, now: float) -> Callable[[], None]:
         """Commit, and return the job of `StoreMaintainer.begin_checkpoint`."""

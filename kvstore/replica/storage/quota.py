@@ -6,6 +6,8 @@ past writes. Two kinds of rows take no room from a write, until all rows togethe
 - Compacted rows. Garbage collection can therefore yield to writes and wait for a backup.
 - History that yields to the quota. It can therefore stay until a write has really taken its place.
 
+The `Pressure` says how much of that second quota is taken, and so what garbage collection still yields to.
+
 The key index's quota bounds memory, so it lends no such room, and its history must yield before the quota is reached.
 
 Replicas collect garbage at their own pace and may have different quotas, so they cannot each check one when they apply
@@ -14,6 +16,7 @@ that room, with the same result on every replica.
 """
 
 from collections.abc import Collection, Iterable, Iterator
+from enum import IntEnum
 from math import inf
 from typing import Final, NamedTuple
 
@@ -25,11 +28,39 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.state.auth import Auth
 from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.put_batch import split_entry
-from kvstore.state.reader import StoreReader
 from kvstore.state.space import added_bytes, drop_values
+from kvstore.state.store import StoreMaintainer
 
 _AMPLE_ROOM_BYTES: Final = 256 << 20  # with this much room, batches carry no limit, which saves time
 _HISTORY_SHARE_MIN: Final = 1 / 64  # of a quota; discarding less would prevent an undo, and free next to nothing
+_SLOWED_BYTES_PER_S: Final = 4 << 20  # about a tenth of what a small machine sends of a snapshot
+_INDEX_RESERVE_SHARE: Final = 1 / 4  # of what the current keys leave of the index's quota; history may take the rest
+
+
+class Pressure(IntEnum):
+    """How many eighths garbage has taken of the reserve, at whose end writes are refused.
+
+    Under heavy writing, garbage settles at `KEEP_PACE`. The room from there to `ABORT_TRANSFERS` is for the writes
+    during a backup or a snapshot, which pauses garbage collection.
+    """
+
+    NONE = 0
+    KEEP_PACE = 1
+    """Collection deletes more than is written, and writes wait for that."""
+    SAVE_ROOM = 2
+    """Writes are slowed so that a running transfer can finish, and a new transfer waits for collection."""
+    ABORT_TRANSFERS = 6
+    """A leader collects even during a transfer, which then fails."""
+
+
+def _pressure(*, garbage_bytes: int, room_bytes: float, reserve_bytes: float) -> Pressure:
+    """Return the pressure on a quota that refuses writes after another `room_bytes`."""
+    room_bytes = max(room_bytes, 0)
+    if not garbage_bytes or room_bytes >= reserve_bytes:
+        return Pressure.NONE
+    reserve_bytes = min(reserve_bytes, room_bytes + garbage_bytes)  # collection cannot free more
+    eighths = 8 * (1 - room_bytes / reserve_bytes)
+    return max(level for level in Pressure if level <= eighths)
 
 
 class HistoryLimit(NamedTuple):
@@ -46,7 +77,7 @@ class Quota:
         history_bytes_min: The smallest budget that the history can get; infinite if it has none.
     """
 
-    def __init__(self, config: ReplicaConfig, store: StoreReader) -> None:
+    def __init__(self, config: ReplicaConfig, store: StoreMaintainer) -> None:
         self._config = config
         self._store = store
         self._database_bytes = config.quota_bytes or inf
@@ -75,19 +106,43 @@ class Quota:
             return []
         index = self._store.key_index
         database_bytes = self._database_bytes - self._store.live_bytes()
-        index_bytes = (self._index_room_bytes() + self._index_history_bytes()) * 3 / 4
+        index_bytes = (self._index_room_bytes() + self._index_history_bytes()) * (1 - _INDEX_RESERVE_SHARE)
         return [
             HistoryLimit(index.history_in_database, max(database_bytes, self._database_history_min)),
             HistoryLimit(index.history_in_index, max(index_bytes, self._index_history_min)),
         ]
 
-    def is_short_of_collection(self) -> bool:
-        """Return whether garbage has used up half of the space that it can take before writes are refused."""
+    def pressure(self) -> Pressure:
+        """Return the pressure of garbage on the database or on the key index, whichever is higher."""
+        if not self._store.has_garbage:
+            return Pressure.NONE
         index = self._store.key_index
         compacted = self._store.compacted_revision
-        if index.history_in_database.garbage_bytes(compacted) > self._database_bytes / 2:
-            return True
-        return index.history_in_index.garbage_bytes(compacted) > max(self._index_room_bytes(), 0)
+        on_database = _pressure(
+            garbage_bytes=index.history_in_database.garbage_bytes(compacted),
+            room_bytes=2 * self._database_bytes - self._stored_bytes(),
+            reserve_bytes=self._database_bytes,
+        )
+        index_room_bytes = max(self._index_room_bytes(), 0)
+        on_index = _pressure(
+            garbage_bytes=index.history_in_index.garbage_bytes(compacted),
+            room_bytes=index_room_bytes,
+            reserve_bytes=(index_room_bytes + index.history_in_index.stored_bytes) * _INDEX_RESERVE_SHARE,
+        )
+        return max(on_database, on_index)
+
+    def delay_after_s(self, batch: CommandBatch) -> float:
+        """Return how long the next batch must wait after this one, so that writes do not outrun a transfer.
+
+        The delay does not depend on the transfer's speed, or a slow receiver could stop all writes (Isolation).
+        """
+        if not self._store.is_garbage_collection_paused or self.pressure() < Pressure.SAVE_ROOM:
+            return 0.0
+        return min(self._added_bytes([batch]), self._config.batch_bytes_max) / _SLOWED_BYTES_PER_S
+
+    def _stored_bytes(self) -> int:
+        """Return the size of all rows, including garbage."""
+        return self._store.live_bytes() + self._store.key_index.history_in_database.stored_bytes
 
     def _has_alarm(self) -> bool:
         return any(alarm.alarm == NOSPACE for alarm in self._store.alarms.all())
@@ -101,7 +156,7 @@ class Quota:
             _reject_without_logging_values(batch)
             return
         index = store.key_index
-        stored_bytes = store.live_bytes() + index.history_in_database.stored_bytes
+        stored_bytes = self._stored_bytes()
         if index.memory_bytes > self._index_bytes and self._index_room_bytes() < 0:
             batch.quota_room.SetInParent()
             can_yield = self._index_history_bytes() > self._index_history_min

@@ -24,7 +24,7 @@ _COMMIT_BYTES: Final = 32 << 10  # a log write takes at least a page of the log,
 
 
 class SimulatedVolume:
-    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. It grows only when a fault ends."""
+    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. Truncating the log frees none."""
 
     def __init__(self) -> None:
         self._free_bytes = _CAPACITY_BYTES
@@ -42,6 +42,10 @@ class SimulatedVolume:
     def fill(self, *, leave_bytes: int) -> None:
         """Let another program take all but `leave_bytes` of the free space."""
         self._free_bytes = min(self._free_bytes, leave_bytes)
+
+    def release(self, size_bytes: int) -> None:
+        """Give back the space of a deleted file."""
+        self._free_bytes += size_bytes
 
     def clear(self) -> None:
         """Give the node ample space again."""

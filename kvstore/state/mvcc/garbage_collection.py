@@ -31,17 +31,19 @@ class ScatteredWrites:
 
     Attributes:
         limit: The `count` at which garbage collection and vacuuming stop.
+        owed_bytes: How much garbage collection must delete before the limit applies, to make up for new rows.
     """
 
     def __init__(self) -> None:
         self.count = 0
         self.limit = inf
+        self.owed_bytes = 0
         self._pages: set[tuple[int, int]] = set()
 
     @property
     def is_at_limit(self) -> bool:
         """Whether nothing more may be deleted."""
-        return self.count >= self.limit
+        return self.count >= self.limit and self.owed_bytes <= 0
 
     def add_row(self, row: int, size_bytes: int) -> None:
         """Count a deleted row, assuming that its neighbours are of similar size."""
@@ -112,6 +114,7 @@ class GarbageCollector:
             self._pass = self._begin()
         if self._pass is not None:
             self.step_count += 1
+            self.paused_by.clear()  # their transfers cannot be finished now
             self._collect(self._pass, rows_max)
 
     def _begin(self) -> _Pass | None:
@@ -137,18 +140,21 @@ class GarbageCollector:
         size = 0
         revision = 0
         writes = self._writes
-        writes_max = inf if writes.is_at_limit else writes.limit  # a command that must collect does not stop
+        is_forced = writes.is_at_limit  # a command that must collect does not stop
         for key, header in page:
+            # A row that frees nothing counts too, or writes could wait for a scan of the whole table.
+            row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key) + lengths.get(header.previous, 0)
+            writes.owed_bytes -= row_bytes
             if header.previous in lengths:
                 garbage.append(header.previous)
                 size += lengths[header.previous]
-                writes.add_row(header.previous, ROW_OVERHEAD_BYTES + 2 * len(key) + lengths[header.previous])
+                writes.add_row(header.previous, row_bytes)
             if not header.version and header.row < current.first_row_of_revision:
                 garbage.append(header.row)
                 self._keyspace.index.remove_tombstone(key, header.row)
             current.next_row = header.row + 1
             revision = header.revision
-            if size >= _GC_BYTES_MAX or writes.count >= writes_max:
+            if size >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
                 break
         rows.delete(garbage)
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.

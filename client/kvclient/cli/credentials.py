@@ -43,12 +43,13 @@ class CredentialOptions:
             click.UsageError: If an endpoint or a file is invalid, or the password is missing.
         """
         options.update({"ca_cert": self.cacert or None, "cert": self.cert or None, "key": self.key or None})
+        options["shuffle_endpoints"] = False  # the next command on the same node deletes this one's session
         if self.password_file and not self.user:
             raise click.UsageError("--password-file needs --user")
         try:
             if self.user:
                 options["user"], options["password"] = self._user_and_password
-            return client_class(endpoints, shuffle_endpoints=False, **options)
+            return client_class(endpoints, **options)
         except ValueError as error:
             raise click.UsageError(str(error)) from None
 

@@ -149,7 +149,8 @@ def _format_payload(data: bytes) -> dict[str, Any]:
     """Decode the server's commands. Other users of the Paxos library have their own, which are shown as they are."""
     with suppress(DecodeError):
         batch = decode_batch(data)
-        if batch.entries or batch.HasField("origin"):  # other bytes may parse too, as unknown fields
+        # Other bytes may parse too, as unknown fields.
+        if batch.origin.batch_number or any(entry.WhichOneof("command") for entry in batch.entries):
             return {"commands": [_to_json(entry) for entry in batch.entries]}
     return {"value": _to_json(data)}
 

@@ -163,7 +163,7 @@ def test_unreadable_file_is_reported(directory: Path) -> None:
 
 
 def test_values_of_another_state_machine_are_shown_as_they_are(tmp_path: Path) -> None:
-    values = {b'{"key": "a"}': '{"key": "a"}', b"x1": "x1", b"\xff\x00": "0xff00"}
+    values = {b'{"key": "a"}': '{"key": "a"}', b"x1": "x1", b"\xff\x00": "0xff00", b"\n\x02x1": "0x0a027831"}
     log = open_sqlite_acceptor_log(tmp_path / "node")
     for slot, data in enumerate(values):
         log.append(write(accept(slot, round_=1, data=data)))

@@ -67,7 +67,7 @@ MUTANTS: Final = (
     Mutant(
         "lets writes outrun a backup",
         Edit(Quota.delay_after_s, "self.pressure() < Pressure.SAVE_ROOM", "True"),
-        test="tests/server/test_volume_size.py::test_rows_of_just_over_half_a_page",
+        test=f"{_REPLICA}::test_writes_are_slowed_only_once_a_transfer_is_short_of_room",
     ),
     Mutant(
         "copies records for a stalled log without limit",

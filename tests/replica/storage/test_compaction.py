@@ -227,6 +227,24 @@ def test_snapshot_holds_back_garbage_only_while_the_leader_can_afford_it() -> No
 
 
 @pytest.mark.slow
+def test_writes_are_slowed_only_once_a_transfer_is_short_of_room() -> None:
+    cluster, leader = start(use_state_checker=False)
+
+    def rewrite_s(count: int) -> float:
+        started_at = cluster.now
+        for _ in range(count):
+            assert not isinstance(cluster.write(leader, put("hot", VALUE)), Rejection)
+        return cluster.now - started_at
+
+    leader.store.pause_garbage_collection("backup", size_bytes_max=100 * QUOTA_BYTES)
+    assert rewrite_s(110) < 0.05
+    assert 0.1 < rewrite_s(50) < 1
+    assert leader.store.is_garbage_collection_paused
+    leader.store.resume_garbage_collection("backup")
+    assert rewrite_s(50) < 0.05
+
+
+@pytest.mark.slow
 def test_garbage_that_a_reader_needs_is_bounded_and_raises_no_alarm() -> None:
     cluster, leader = start(use_state_checker=False)
     with leader.store.pin(1):

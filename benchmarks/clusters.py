@@ -106,6 +106,7 @@ class Cluster(LocalCluster):
         port = free_base_port(nodes=1)
         address = f"{HOST}:{port}"
         command = [etcd, "grpc-proxy", "start", f"--endpoints={','.join(self.endpoints)}", f"--listen-addr={address}"]
+        command += [f"--advertise-client-url={address}", f"--data-dir={self.data_dir / f'proxy-{port}'}"]
         self._proxies.append(processes.spawn(command, log=self.data_dir / f"proxy-{port}.log", environment={}))
         wait_until(lambda: processes.http_get(address, "/health", timeout_s=1), f"the proxy at {address}")
         return address

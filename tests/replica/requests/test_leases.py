@@ -16,7 +16,7 @@ from kvstore.paxos.messages import Accept, Accepted, PreVote
 from kvstore.paxos.types import Payload
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
-from kvstore.replica.requests.leases import Renewals
+from kvstore.replica.requests.leases import RENEWAL_INTERVAL_S, Renewals
 from kvstore.replica.steps import LeasesRenewed
 from kvstore.state.leases import TICK_MS, lifetime_ms
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, put, replica_config
@@ -455,7 +455,7 @@ def test_retries_during_a_slow_slot_do_not_crowd_out_new_renewals(cluster: Clust
     follower.replica.keep_alive(range(100, 5000))
     cluster.run(5 * REQUEST_TO_LEADER_RETRY_S)
     request_id = follower.replica.keep_alive([LEASE_ID])
-    cluster.run_until_idle()
+    cluster.run(RENEWAL_INTERVAL_S)
     slots_before = leader.store.applied_end
 
     cluster.hold_if = lambda _packet: False

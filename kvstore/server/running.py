@@ -32,7 +32,7 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
-_SHED_MAX_S: Final = 5.0  # with the other steps of a stop, this fits into the 10 s that Docker allows
+_SHED_MAX_S: Final = 8.0  # by default, Docker kills a process 10 s after asking it to stop
 _CLIENT_GRACE_S: Final = 1.5
 _COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
 _EXPIRY_TIMEOUT_S: Final = 3.0  # further leases expire while the node serves, so that live holders can renew theirs

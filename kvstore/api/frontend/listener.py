@@ -29,7 +29,7 @@ from kvstore.state.limits import REQUEST_BYTES_MAX
 
 SNIFF_TIMEOUT_S: Final = 60.0  # a client that opens thousands of connections at once is slow to use them
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
-_SHED_INTERVAL_S: Final = 0.002  # about the CPU time that another node needs to take a client in
+_SHED_INTERVAL_S: Final = 0.003  # about the time that another node, busy with its own clients, needs for a new one
 _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
 # waits longer on an overloaded machine.

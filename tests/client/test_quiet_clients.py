@@ -106,6 +106,16 @@ async def test_idle_service_calls_only_to_check_its_mirror(tmp_path, traffic):
         assert mirror.staleness < 10
 
 
+async def test_busy_process_does_not_take_its_own_delay_for_a_dead_node(tmp_path, traffic):
+    async with FaultyCluster(tmp_path, election_timeout_ms=5000) as cluster:
+        call = asyncio.create_task(default_client(cluster).get("k", serializable=True, timeout=60))
+        while not call.done():
+            asyncio.get_running_loop().block(0.1)
+            await asyncio.sleep(0)
+        await call
+        assert traffic.dials.total() == 1
+
+
 async def test_many_holders_share_one_connection_and_leave_no_stream(tmp_path, traffic):
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
         client = default_client(cluster)

@@ -73,8 +73,12 @@ _WINDOW_UPDATE = 8
 # Flags of a DATA frame.
 _END_STREAM = 1
 _PADDED = 8
+# The flag of a SETTINGS frame.
+_ACK = 1
 
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
+_PREFACE_MARKS: Final = 2  # the SETTINGS frames of the preface count as marks
+_READ_BUFFER_BYTES_MAX: Final = 2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 _STREAM_ID_MAX: Final = 2**31 - 1
@@ -311,8 +315,7 @@ class Connection(asyncio.BufferedProtocol):
         self._handshake_duration_s = 0.0
         self._tick: asyncio.TimerHandle | None = None
         self._is_socket_full = False
-        # The two SETTINGS frames of the preface count as marks.
-        self._marks_sent = 2
+        self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
         self._bytes_since_mark = 0
         # The next three fields are reset whenever anything is received.
@@ -461,16 +464,16 @@ class Connection(asyncio.BufferedProtocol):
 
     def _send_mark(self) -> None:
         # This is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
-        self._h2.update_settings({})
+        # Marks and their acknowledgements bypass h2, as they are most of the traffic of an idle watch.
+        self._write(self._h2.data_to_send() + _FRAME_HEADER.pack(0, 0, _SETTINGS, 0, 0))
         self._marks_sent += 1
         self._bytes_since_mark = 0
-        self._flush()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the HTTP/2 preface."""
         self._transport = cast("asyncio.Transport", transport)
         self._h2 = _new_http2()
-        self._read_buffer = memoryview(bytearray(2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)))
+        self._read_buffer = memoryview(bytearray(SMALL_MESSAGE_BYTES))  # grows when a read first fills it
         self._flush()
         if self.failure is not None:
             self._transport.abort()
@@ -593,6 +596,8 @@ class Connection(asyncio.BufferedProtocol):
                 break
             if kind == _DATA:
                 self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
+            elif kind == _SETTINGS and flags & _ACK and self._marks_acknowledged >= _PREFACE_MARKS:
+                self._on_mark_acknowledged()
             elif kind == _GOAWAY and size >= _GOAWAY_DEBUG_DATA.start:
                 payload = bytes(received[body_start:end])
                 detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
@@ -603,7 +608,9 @@ class Connection(asyncio.BufferedProtocol):
                 self._flush()
             start = end
         self._unparsed_bytes = len(received) - start
-        received[: self._unparsed_bytes] = received[start:]
+        if len(received) == len(self._read_buffer) < _READ_BUFFER_BYTES_MAX:
+            self._read_buffer = memoryview(bytearray(_READ_BUFFER_BYTES_MAX))
+        self._read_buffer[: self._unparsed_bytes] = received[start:]
 
     def _on_data(self, stream_id: int, flags: int, payload: memoryview) -> None:
         size = len(payload)

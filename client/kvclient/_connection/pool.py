@@ -3,7 +3,7 @@
 import asyncio
 import math
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -19,7 +19,7 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.clock import monotonic
-from kvclient._connection.context import ClientContext
+from kvclient._connection.context import CONNECT_TIMEOUT_MIN_S, ClientContext
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._connection.failover import Failover
 from kvclient._connection.grpc import Connection, Metadata, Stream
@@ -78,20 +78,23 @@ class Channel:
         has_no_leader = self._last_failure is not None and self._last_failure.message.startswith(NO_LEADER)
         return has_no_leader and self._usable() is not None
 
-    async def connect(self, timeout_s: float, *, patience_s: float) -> Connection | Failure:
-        """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished."""
-        deadline = monotonic() + timeout_s
+    async def connect(self, timeout_s: float, *, deadline: float, patience_s: float) -> Connection | Failure:
+        """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished.
+
+        A busy event loop extends `timeout_s`, but not beyond `deadline`.
+        """
+        timeout_at = min(deadline, monotonic() + timeout_s)
         while (connection := self._usable()) is None:
             if self._is_closed:
                 raise ClientClosed
-            if monotonic() >= deadline:
+            if monotonic() >= timeout_at:
                 return self._failure("timed out connecting", Cause.CONNECT_TIMEOUT)
             if self._dialing is None or self._dialing.done():
                 if self._last_failure is not None and not self._may_dial(patience_s):
                     return self._last_failure
                 self._dialing = start_task(self._dial_and_record())
             dialing = self._dialing
-            await asyncio.wait([dialing], timeout=deadline - monotonic())
+            await _wait_in_ticks([dialing], timeout_at - monotonic(), deadline=deadline)
             failure = dialing.result() if dialing.done() and not dialing.cancelled() else None
             if failure is not None:
                 return failure
@@ -175,7 +178,7 @@ class Channel:
             self.connections.append(attempts[-1])
             handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
             timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
-            await asyncio.wait(handshakes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            await _wait_in_ticks(handshakes, timeout_s)
             if winner := self._usable():
                 self._last_address = winner.address
                 for connection in self.connections:
@@ -263,7 +266,7 @@ class ConnectionPool:
             patience_s = 0.0  # a question about one endpoint is not answered from memory
         deadline = monotonic() + timeout_s
         while True:
-            connection = await self._connect(endpoint, min(connect_timeout_s, deadline - monotonic()), patience_s)
+            connection = await self._connect(endpoint, connect_timeout_s, deadline=deadline, patience_s=patience_s)
             if isinstance(connection, Failure):
                 return connection
             if self._token is not None:
@@ -314,14 +317,16 @@ class ConnectionPool:
         tasks = [task for channel in self.channels.values() for task in channel.close()]
         await asyncio.gather(*tasks, *filter(None, [self._login]), return_exceptions=True)
 
-    async def _connect(self, endpoint: str, timeout_s: float, patience_s: float | None) -> Connection | Failure:
+    async def _connect(
+        self, endpoint: str, timeout_s: float, *, deadline: float, patience_s: float | None
+    ) -> Connection | Failure:
         channel = self._channel(endpoint)
         channel.leave_suspect(BACKGROUND_PATIENCE_S if patience_s is None else patience_s)
         if patience_s is None:
             # A node that lacks only a leader will serve once the cluster is back, so dialing others is not urgent.
             awaits_leader = any(other.awaits_leader for other in self.channels.values())
             patience_s = BACKGROUND_PATIENCE_S if awaits_leader else CALLER_PATIENCE_S
-        return await channel.connect(timeout_s, patience_s=patience_s)
+        return await channel.connect(timeout_s, deadline=deadline, patience_s=patience_s)
 
     def _channel(self, endpoint: str) -> Channel:
         if self.is_closed:
@@ -350,6 +355,22 @@ class ConnectionPool:
         else:
             return self.on_failure(stream, response)
         return None
+
+
+async def _wait_in_ticks(
+    futures: "Sequence[asyncio.Future[Any]]", timeout_s: float, *, deadline: float = math.inf
+) -> None:
+    """Wait for the first of `futures`, without counting the time by which the event loop runs late.
+
+    A handshake takes many passes of the loop. If a busy process blamed the server for that, it would dial others, and
+    become busier still.
+    """
+    while timeout_s > 0 and monotonic() < deadline:
+        tick_s = min(CONNECT_TIMEOUT_MIN_S, timeout_s, deadline - monotonic())
+        finished, _ = await asyncio.wait(futures, timeout=tick_s, return_when=asyncio.FIRST_COMPLETED)
+        if finished:
+            return
+        timeout_s -= tick_s
 
 
 def _look_up(endpoint: str) -> list[tuple[int, Any]]:

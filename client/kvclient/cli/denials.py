@@ -50,8 +50,6 @@ def _keys_in_arguments(ctx: click.Context) -> list[tuple[bytes, bool]]:
             return [(key, bool(ctx.params.get("prefix")))]
         case {"prefix": bytes(prefix)} | {"folder": bytes(prefix)}:
             return [(prefix, True)]
-        case {"prefix": tuple(prefixes)}:
-            return [(each, True) for each in prefixes]
         case {"name": bytes(name)}:  # of a lock, election or group
             return [(name + b"/", True)]
         case _:

@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from kvclient.blocking.client import Client
+from kvclient.cli import denials
 from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, preview, print_error, to_folder
 from kvclient.cli.processes import replace_process
 from kvclient.model.results import KeyValue
@@ -54,6 +55,7 @@ def exec_(
         raise click.UsageError("--prefix is empty, which would pass every key; name a folder such as app/")
     check_command(command)
     folders = [to_folder(each) for each in prefix]
+    denials.note_keys((folder, True) for folder in folders)
     to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
     with settings.connect() as client:
         variables = _read_variables(client, folders, to_name)

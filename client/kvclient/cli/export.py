@@ -75,6 +75,7 @@ def export(
     if file_format not in formats.WRITABLE:
         raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
     prefix = to_folder(prefix)
+    denials.note_keys([(prefix, True)])
     _check_document(document, file, file_format)
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
@@ -212,6 +213,7 @@ def import_(
     if prefix is not None:
         check_prefix(to_folder(prefix), allows_all=allows_all)
     folder = to_folder(prefix or b"")
+    denials.note_keys([(folder, True)])
     sources = [_open_source(path, file_format) for path in paths or ["-"]]
     for source in sources:
         _check_document(document, source.name, source.file_format)

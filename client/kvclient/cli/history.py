@@ -6,7 +6,7 @@ from typing import Final
 import click
 
 from kvclient.api.history import Moment, format_time, parse_moment
-from kvclient.cli import plans, render, undo
+from kvclient.cli import denials, plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -31,7 +31,9 @@ _FOLDER_OPTION: Final = click.option(
 def _select(key: bytes, *, prefix: bool) -> bytes:
     """Return the key or prefix that KEY means, which is the same as for import and export."""
     check_key(key, prefix=prefix)
-    return to_folder(key) if prefix else key
+    selected = to_folder(key) if prefix else key
+    denials.note_keys([(selected, prefix)])
+    return selected
 
 
 def _parse_revisions(text: str) -> list[int]:

@@ -173,3 +173,19 @@ def test_every_dry_run_needs_only_permission_to_read(cli, client):
         for options in (["--dry-run"], ["--dry-run", "--in-steps"]):
             assert b"shop/k" in cli.ok(*arguments, *options, stdin=stdin)
         assert cli(*arguments, stdin=stdin).code == ExitCode.FAILED
+
+
+def test_denial_names_the_folder_that_needs_the_permission(cli, client):
+    client.auth.add_user("guest", "hunter2")
+    add_user(client, "read")
+    commands = [
+        f"{IMPORT} --prefix shop",
+        "export shop",
+        "exec --prefix shop -- true",
+        "history --prefix shop",
+        "diff --prefix shop --since 1",
+        "rollback --prefix shop",
+    ]
+    for command in commands:
+        result = cli("--user", "guest:hunter2", *command.split(), stdin=b'{"k": 1}')
+        assert "'shop/'" in result.err, command

@@ -163,7 +163,8 @@ def run_while_held(
         on_ending: Called before SIGTERM is passed on, and when the first process ends before the others.
 
     Returns:
-        The exit code of its first process, or minus N for signal N. See `exit_like_command`.
+        The exit code of its first process, or minus N for signal N. That is also the result if signal N stops the
+        processes that remain after an exit with 0. See `exit_like_command`.
 
     Raises:
         click.UsageError: If the command cannot be started.
@@ -236,6 +237,8 @@ def _run_supervised(
         inputs.register(channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
         sent = None
+        has_first_ended = False
+        stop_code = None  # what replaces an exit code of 0, as decided by the first request to stop
         while True:
             stop_at = schedule.stop_at()
             if stop_at != sent:
@@ -246,17 +249,20 @@ def _run_supervised(
             for number in _received(signals):  # even if `ready` lacks them, as a signal is handled after `poll` ends
                 if number == signal.SIGTERM:
                     on_ending()
+                if stop_code is None and number in supervisor.STOP_SIGNALS:
+                    stop_code = -number if has_first_ended else 0
                 forward(number)
             if channel.fileno() not in ready:
                 continue
             match _receive_report(channel):
                 case supervisor.EXITED, code, _:
-                    return code
+                    return code or stop_code or 0
                 case supervisor.CUT_SHORT, _, _:
                     return None
                 case supervisor.NOT_STARTED, error_number, _:
                     raise OSError(error_number, os.strerror(error_number))
                 case supervisor.FIRST_ENDED, _, _:
+                    has_first_ended = True
                     on_ending()
                     forward(signal.SIGCHLD)
                 case supervisor.WARNING, _, text:

@@ -11,6 +11,9 @@ How the command's first process ends decides what happens to the others. A *daem
     exits with an error, or was told to stop     left running    stopped
     dies of a signal                             stopped         stopped
 
+A plain script dies of the signal that tells it to stop. If `kv-client` got that signal too, the daemons that were
+already orphans are left running. One that still had its parent, as under `su -c`, was a step of the script.
+
 At the deadline, or if `kv-client` dies, all of them are stopped.
 
 The arguments are the descriptor of a socket, the seconds between SIGTERM and SIGKILL at the deadline, the same before
@@ -43,7 +46,7 @@ _CLOCK_CHECK_S = 0.1  # the timeout of `poll` stands still while the machine is 
 _KILL_INTERVAL_S = 0.01
 _SETTLE_S = 1.0  # after an exit, for a new daemon to start its session and a filter such as `tee` to finish
 _NAMED_MAX = 5
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # servers take SIGHUP and SIGQUIT for other requests
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # servers take SIGHUP and SIGQUIT for other requests
 
 
 class _Process:
@@ -120,6 +123,13 @@ def _children() -> list[_Process]:
     return [process for process in _descendants() if process.parent == os.getpid()]
 
 
+def _child_pids() -> list[int]:
+    """Return the children without a search of /proc, or none on a kernel without CONFIG_PROC_CHILDREN."""
+    with suppress(OSError), open("/proc/thread-self/children", "rb") as children:
+        return [int(pid) for pid in children.read().split()]
+    return []
+
+
 def is_suspended(pid: int) -> bool:
     """Return whether a process is waiting for SIGCONT."""
     return any(process.is_suspended for process in _look_up([pid]))
@@ -164,6 +174,8 @@ class _Job:
         self._group = os.getpgrp()
         self._sessions = {os.getsid(0), first}  # the first process is no daemon, even if it starts a session
         self._orphans: list[_Process] = []  # those that must end before the job does
+        self._adopted_at: dict[int, float] = {}  # by pid, for the children seen while the first process ran
+        self._detached_sessions: dict[int, set[int]] = {}  # by signal, those of the children before it first came
         self._was_told_to_stop = False
         self._stopping: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
         self._settled_at: float | None = None  # set when `kv-client` has answered FIRST_ENDED
@@ -172,6 +184,8 @@ class _Job:
 
     def forward(self, number: int, *, is_for_job: bool) -> None:
         """Pass on a signal that `kv-client` got, unless it has reached its recipient already."""
+        if self._settled_at is None and number not in self._detached_sessions:
+            self._detached_sessions[number] = self._sessions_before_signal(is_for_job=is_for_job)
         if self.exit_code is None:
             targets = {self._first}
         elif is_for_job and self._settled_at is None:  # the first process has had it, and may have ended of it
@@ -179,7 +193,7 @@ class _Job:
         else:
             targets = {child.pid for child in _children() if self._must_end(child)}
         reached = {each.pid for each in _descendants() if each.group == self._group} if is_for_job else set()
-        if number in _STOP_SIGNALS:
+        if number in STOP_SIGNALS:
             self._was_told_to_stop = True
             recipients = _look_up([*targets, *reached])
             # A script's background jobs ignore Ctrl-C.
@@ -193,11 +207,13 @@ class _Job:
 
     def advance(self) -> bool:
         """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
+        child_pids = _child_pids()  # before reaping, which tells whether the first process has left them
         exit_codes, has_children = _reap()
         has_just_ended = self.exit_code is None and self._first in exit_codes
         if has_just_ended:
             self.exit_code = exit_codes[self._first]
         if self.exit_code is None:
+            self._adopted_at = {pid: self._adopted_at.get(pid, _now()) for pid in child_pids}
             return True
         if not has_children or self._are_only_daemons_left():
             return False
@@ -219,7 +235,18 @@ class _Job:
         return self.exit_code != 0 or self._was_told_to_stop
 
     def _must_end(self, process: _Process) -> bool:
-        return process.session in self._sessions or self._died_of_signal
+        assert self.exit_code is not None, "the end of the first process decides"
+        if process.session in self._sessions:
+            return True
+        return self._died_of_signal and process.session not in self._detached_sessions.get(-self.exit_code, ())
+
+    def _sessions_before_signal(self, *, is_for_job: bool) -> set[int]:
+        """Return the sessions of the children that this process had before the signal that it has just learned of."""
+        if self.exit_code is None and not is_for_job:
+            return {child.session for child in _children()}
+        # The signal has arrived ahead of the news, and may have made the latest orphans by killing their parents.
+        pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
+        return {child.session for child in _look_up(pids)}
 
     def _are_only_daemons_left(self) -> bool:
         """Update `_orphans`. One that forks and exits during the search is not missed, since it is not reaped yet."""

@@ -54,10 +54,14 @@ def client(cluster):
 def environment(cluster, tmp_path):
     """Return the variables for `kv-client`. Afterwards, kill every process that has inherited them."""
     yield os.environ | {"KV_ENDPOINTS": cluster.endpoints[0], "KV_TIMEOUT": str(WAIT_S), "STARTED_BY": str(tmp_path)}
-    for process in psutil.process_iter():
-        with suppress(psutil.Error):
-            if process.environ().get("STARTED_BY") == str(tmp_path):
-                process.kill()
+    may_have_forked = True
+    while may_have_forked:
+        may_have_forked = False
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if process.environ().get("STARTED_BY") == str(tmp_path):
+                    may_have_forked = True
+                    process.kill()
 
 
 @pytest.fixture
@@ -192,10 +196,21 @@ def test_grace_period_ends_when_the_lock_is_lost(start_job, client, tmp_path):
 @pytest.mark.slow
 def test_orphans_that_resist_sigterm_are_killed_before_the_release(start_job, client, tmp_path):
     process = start_job("lock", LONG_TTL_S, grace_s=0.2)
-    process.terminate()
+    (script,) = (each for each in psutil.Process(process.pid).children(recursive=True) if each.name() == "sh")
+    script.terminate()  # without `kv-client`, so that the daemons must end too
     wait_for_release(client)
     assert not is_job_running(tmp_path)
     assert process.wait(WAIT_S) == -signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_step_that_resists_a_request_to_stop_is_killed(start):
+    script = """setsid sh -c 'trap "" TERM; echo $$; exec sleep 600'; :"""
+    process = start(*with_grace(0.2), *HOLDERS["lock"], "--ttl", str(LONG_TTL_S), "--", "sh", "-c", script)
+    step = int(read_line(process))
+    process.terminate()
+    assert process.wait(WAIT_S) == -signal.SIGTERM
+    assert not is_alive(step)
 
 
 # While the lease is healthy, a command behaves as it does alone.
@@ -297,7 +312,7 @@ def test_signals_and_exit_status_are_as_without_the_wrapper(start, client, seed)
     ("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGTERM), (os.kill, signal.SIGHUP)]
 )
 @pytest.mark.parametrize(
-    "script", ['"$@"; :', '("$@"; :); :', 'setsid "$@"; :', 'exec 3<&0; "$@" <&3 & wait', 'setsid -f "$@"; sleep 600']
+    "script", ['"$@"; :', '("$@"; :); :', 'setsid "$@"; :', 'exec 3<&0; "$@" <&3 & wait', '(setsid "$@"; :); :']
 )
 def test_orphan_gets_sigterm_once_and_keeps_the_lock_until_it_ends(start, client, script, send, number):
     process = start(*under("lock"), "sh", "-c", script, "sh", sys.executable, "-S", probe.__file__)
@@ -540,6 +555,41 @@ def test_end_of_the_first_process_decides_about_the_others(start, client, holder
     assert not any(map(is_alive, workers))
     assert is_alive(daemon) == (ending != "killed")
     wait_for_release(client)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("target", "number"),
+    [("client", signal.SIGTERM), ("job", signal.SIGINT), ("job", signal.SIGHUP), ("script", signal.SIGTERM)],
+)
+def test_interrupted_script_keeps_its_daemon_but_not_its_current_step(start, client, target, number):
+    sleeper = "sh -c 'echo $$; exec sleep 600'"
+    process = start(*under("lock"), "sh", "-c", f"echo $$; setsid -f {sleeper}; read line; setsid {sleeper} & wait")
+    script = int(read_line(process))
+    daemon = int(read_line(process))
+    if target == "job":  # only a daemon that the supervisor has known for a while counts
+        supervisor = psutil.Process(script).parent()
+        polls = supervisor.num_ctx_switches().voluntary
+        block_until(lambda: supervisor.num_ctx_switches().voluntary > polls + 5)
+    process.stdin.write(b"\n")
+    step = int(read_line(process))
+    os.kill({"client": process.pid, "job": -process.pid, "script": script}[target], number)
+    assert process.wait(WAIT_S) == -number
+    assert not is_alive(step)
+    assert is_alive(daemon) == (target != "script")
+    assert not client.lock("x").locked()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
+@pytest.mark.parametrize("background", ["sleep 600", "env --default-signal sleep 600"])
+def test_interrupted_wait_for_background_work_is_no_success(start, background, send, number):
+    process = start(*under("lock"), "sh", "-c", f"{background} & echo $!")
+    worker = read_line(process)
+    assert worker in read_line(process)
+    send(process.pid, number)
+    assert process.wait(WAIT_S) == -number
+    assert not is_alive(int(worker))
 
 
 @pytest.mark.slow

@@ -27,18 +27,31 @@ from kvclient.cli.common import (
     revision_option,
     to_folder,
 )
+from kvclient.cli.formats.tree import Table
 from kvclient.cli.processes import interrupt_on_termination
 from kvclient.errors import KvError, PartlyApplied
 from kvclient.model.results import KeyValue
 
+
+def _single_document(_context: click.Context, _option: click.Parameter, numbers: tuple[int, ...]) -> int | None:
+    if len(numbers) > 1:  # if only the last counted, --prune would delete the settings of the others
+        raise click.UsageError("--document can be given only once; to merge documents, put each in a file of its own")
+    return numbers[0] if numbers else None
+
+
 _DOCUMENT_OPTION: Final = click.option(
-    "--document", type=click.IntRange(1), metavar="N", help="Which of several YAML documents to use."
+    "--document",
+    type=click.IntRange(1),
+    multiple=True,
+    callback=_single_document,
+    metavar="N",
+    help="Which of several YAML documents to use.",
 )
 
 
 @click.command()
 @click.argument("prefix", type=BYTES, default="")
-@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True), default="-")
+@click.argument("paths", type=click.Path(dir_okay=False, allow_dash=True), nargs=-1, metavar="[[BASE]... FILE]")
 @click.option(
     "--format", "file_format", type=click.Choice(formats.WRITABLE), help="[default: by FILE's name, or jsonl]"
 )
@@ -46,7 +59,13 @@ _DOCUMENT_OPTION: Final = click.option(
 @revision_option("Revision to export; 0 for the latest.")
 @click.pass_obj
 def export(
-    settings: Settings, prefix: bytes, file: str, *, file_format: str | None, document: int | None, rev: Moment
+    settings: Settings,
+    prefix: bytes,
+    paths: tuple[str, ...],
+    *,
+    file_format: str | None,
+    document: int | None,
+    rev: Moment,
 ) -> None:
     """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
@@ -55,6 +74,9 @@ def export(
 
     In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
     is impossible, or FILE is malformed, it is left as it is and the exit code is 3.
+
+    If the folder was imported from several files, name them in the same order. Only the last one is written: it gets
+    what differs from the BASE files, and null for what was deleted.
 
     PREFIX is a folder: app means app/. YAML and JSON hold text, nested at each "/" and without PREFIX. JSON Lines holds
     any amount of any data, with one whole key per line, such as {"key": "user/1", "value": "Ada"}. What is not valid
@@ -66,17 +88,25 @@ def export(
     \b
     Examples:
       kv-client export app/ app.yaml
+      kv-client export app/ base.yaml prod.yaml
       kv-client export app/ --format json --rev 15m
       kv-client export > everything.jsonl
     """
-    if not file:
+    *base_paths, file = paths or ["-"]
+    if not all(paths):
         raise click.UsageError("FILE is empty; for standard output, leave it out")
-    file_format = file_format or formats.format_of(file)
+    sources = [_open_source(path, file_format) for path in base_paths]
+    file_format = file_format or _choose_output_format(file)
     if file_format not in formats.WRITABLE:
         raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
     prefix = to_folder(prefix)
     denials.note_keys([(prefix, True)])
     _check_document(document, file, file_format)
+    layers = [_read_layer(source, prefix, document) for source in sources]
+    bases = [layer.tree for layer in layers if layer.tree is not None]
+    has_json_lines = file_format == "jsonl" or len(bases) < len(layers)
+    if layers and has_json_lines:
+        raise click.UsageError("an export with several files cannot use JSON Lines; use YAML or JSON")
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
         interrupt_on_termination() if can_handle_signals else nullcontext(),  # to remove an unfinished file
@@ -85,7 +115,20 @@ def export(
         if file_format == "jsonl":
             _export_lines(kvs, prefix, file)
         else:
-            _export_tree(list(kvs), prefix, file, file_format, document)
+            _export_tree(list(kvs), prefix, file, file_format, document, bases=bases)
+
+
+def _choose_output_format(file: str) -> str:
+    """Return the format that the name implies. Do not let the default replace a file such as app.properties."""
+    file_format = formats.format_of(file)
+    is_default = file_format == "jsonl" and not file.endswith((".jsonl", ".ndjson"))
+    if is_default and files.has_contents(file):
+        with _reading(file), open(file, "rb") as existing:
+            try:
+                next(formats.parse_lines(existing, b""), None)
+            except formats.FormatError:
+                fail(ExitCode.FAILED, f"{file} was left as it is: it does not hold JSON Lines; pass --format")
+    return file_format
 
 
 def _check_document(document: int | None, name: str, file_format: str) -> None:
@@ -124,7 +167,9 @@ def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
             _report_no_keys(prefix, file)
 
 
-def _export_tree(kvs: list[KeyValue], prefix: bytes, file: str, file_format: str, document: int | None) -> None:
+def _export_tree(
+    kvs: list[KeyValue], prefix: bytes, file: str, file_format: str, document: int | None, *, bases: list[Table]
+) -> None:
     values = {kv.key: kv.value for kv in kvs if not kv.lease}
     temporary_keys = {kv.key for kv in kvs if kv.lease}
     try:
@@ -135,7 +180,7 @@ def _export_tree(kvs: list[KeyValue], prefix: bytes, file: str, file_format: str
         _report_no_keys(prefix, file)
     try:
         result = formats.write_tree(
-            values, file_format, prefix, existing=existing, document=document, ignored_keys=temporary_keys
+            values, file_format, prefix, existing=existing, bases=bases, document=document, ignored_keys=temporary_keys
         )
     except formats.FormatError as error:
         fail(ExitCode.FAILED, f"{file} was left as it is: {error}" if existing else str(error))

@@ -186,6 +186,32 @@ def test_later_file_wins_in_one_revision(cli, client):
     assert revision(client) == 2
 
 
+def test_export_onto_layers_writes_only_the_differences(cli, client):
+    base = 'db: {host: a, port: 1}\ntag: "1.2"\ndebug: no\nlabels: {x.org/a: "true"}\nprobe: {path: /}\n'
+    Path("base.yaml").write_text(base)
+    Path("prod.yaml").write_text("db:\n  host: b # why\n")
+    layers = ("base.yaml", "prod.yaml")
+    cli.ok("import", *layers, "--prefix", "app/")
+    client.put_many({"app/db/host": "c", "app/tag": "1.3", "app/labels/x.org/b": "web"})
+    client.delete("app/db/port")
+    client.delete("app/probe/path")
+    cli.ok("export", "app/", *layers)
+    assert Path("base.yaml").read_text() == base
+    assert Path("prod.yaml").read_text() == (
+        'db:\n  host: c # why\n  port: null\ntag: "1.3"\nlabels:\n  x.org/b: web\nprobe: null\n'
+    )
+    cli.ok("import", *layers, "--prefix", "app/", "--prune", "--dry-run", "--exit-code")
+
+
+def test_file_of_unknown_format_is_replaced_only_on_request(cli, client):
+    client.put("app/a", "1")
+    Path("app.properties").write_text("a=0\n")
+    assert cli("export", "app/", "app.properties").code == ExitCode.FAILED
+    assert Path("app.properties").read_text() == "a=0\n"
+    cli.ok("export", "app/", "app.properties", "--format", "jsonl")
+    cli.ok("export", "app/", "app.properties")
+
+
 @pytest.mark.slow
 def test_values_are_shown_only_on_a_terminal_or_on_request(cli, client):
     client.put_many({"app/changed": "secret-1", "app/pruned": "secret-2"})
@@ -275,6 +301,9 @@ def test_slips_change_no_key_and_no_file(cli, client):
         "import app.yaml --exit-code",
         "export app/ late.jsonl --format json",
         *(f"import --format {name} --prefix app/ --prune --yes" for name in formats.READABLE),
+        "import app.yaml --document 2 --document 1",
+        "export app/ app.yaml late.jsonl",
+        "export app/ missing.yaml app.yaml",
         "export typo/ app.yaml",
         "export binary/ app.yaml",
         "export app/ app.yaml --rev 99",

@@ -132,6 +132,49 @@ def test_export_changes_just_what_has_changed(seed, file_format):
                 raise
 
 
+def merge(earlier, later):
+    if not (isinstance(earlier, dict) and isinstance(later, dict)):
+        return later
+    return earlier | {name: merge(earlier.get(name), value) for name, value in later.items()}
+
+
+def typed_settings(tree, path=()):
+    """Yield the names and the JSON of each scalar and list."""
+    for name, value in tree.items():
+        if isinstance(value, dict):
+            yield from typed_settings(value, (*path, name))
+        elif value is not None:
+            yield (*path, name), json.dumps(value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds([0], "generated", per_run=2))
+def test_export_onto_layers_changes_just_what_has_changed(seed):
+    rng = random.Random(seed)
+    for _ in range(100):
+        generated = [{name: generate(rng, []) for name in rng.sample(NAMES[:4], 3)} for _ in range(3)]
+        first, second, last = json.loads(json.dumps(generated))
+        first["version"] = "1.2"
+        texts = [dump(rng, tree, "yaml").encode() for tree in (first, second, last)]
+        layers = [formats.read_layer(text, "yaml", b"") for text in texts]
+        options = {"existing": texts[-1], "bases": [layer.tree for layer in layers[:-1]]}
+        assert formats.write_tree(formats.merge_layers(layers), "yaml", b"", **options).data == texts[-1]
+
+        base = merge(first, second)
+        tree = json.loads(json.dumps(merge(base, last)))
+        make_three_changes(rng, tree)
+        values = {name.encode(): text.encode() for name, text in flatten(tree)}
+        exported = yaml.safe_load(formats.write_tree(values, "yaml", b"", **options).data)
+        assert dict(typed_settings(merge(base, exported))) == dict(typed_settings(tree))
+        assert ("version" in exported) == (tree.get("version") != "1.2")
+
+
+@pytest.mark.parametrize("text", [b"", b"# nothing yet\n", b"a: {}\n", b"a: {b: 1}\n"])
+def test_layer_that_overrides_nothing_stays_as_it_is(text):
+    base = formats.read_layer(b"a: {b: 1}", "yaml", b"")
+    assert formats.write_tree(base.values, "yaml", b"", existing=text, bases=[base.tree]).data == text
+
+
 SPELLINGS = [
     *("False", "TRUE", "~", "Null", "'null'", "''"),
     *("0.00001", "1.10", "1.0e-05", ".5", "1.", "+1", "1_000", "0x1F", "0b11", "9007199254740993"),
@@ -218,7 +261,7 @@ def test_env_file_is_expanded_as_by_python_dotenv():
 @pytest.mark.slow
 @pytest.mark.needs("helm")
 def test_layers_merge_as_in_helm(tmp_path):
-    shapes = [None, 1, "text", [1], [2, 3], {}, {"a": 1}, {"a": 2, "b": 2}, {"a": None, "c": 3}, {"a": {"b": 1}}]
+    shapes = [None, 1, "text", "{}", [1], [2, 3], {}, {"a": 1}, {"a": 2, "b": 2}, {"a": None, "c": 3}, {"a": {"b": 1}}]
     pairs = [(first, second) for first in shapes for second in shapes]
     files = [tmp_path / "base.yaml", tmp_path / "prod.yaml"]
     for index, file in enumerate(files):

@@ -3,22 +3,21 @@
 JSON Lines (`lines`) holds any keys. The other formats hold a `tree` of settings: nested names are joined by `/`, a
 scalar is stored as text, a list or an empty mapping as JSON, and null not at all.
 
-An export parses the existing file, works out the tree that it should have (`update`), edits its text (`editor`), and
-parses the result to check it.
+An export parses the existing file, works out the tree that it should have (`update`, `layers`), edits its text
+(`editor`), and parses the result to check it.
 """
 
 import os
-import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from kvclient.cli.common import preview
 from kvclient.cli.formats.editor import Editor
+from kvclient.cli.formats.layers import Layer, merge_layers, merge_trees, update_last_layer
 from kvclient.cli.formats.lines import INCOMPLETE_LINE, encode_line, parse_lines
 from kvclient.cli.formats.parsers import parse_env, parse_json, parse_toml
 from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
-from kvclient.cli.formats.update import update_tree
 from kvclient.cli.formats.yaml_syntax import parse_yaml, warn_of_ambiguous_lists
 
 __all__ = [
@@ -40,14 +39,6 @@ READABLE: Final = ("yaml", "json", "toml", "env", "jsonl")
 WRITABLE: Final = ("yaml", "json", "jsonl")
 
 _BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
-
-
-class Layer(NamedTuple):
-    """The keys of one file. A value is None where the file has null."""
-
-    values: Mapping[bytes, bytes | None]
-    warnings: tuple[str, ...] = ()
-    is_tree: bool = False
 
 
 class Export(NamedTuple):
@@ -78,28 +69,7 @@ def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | 
     with _limited_nesting():
         parsed = _parse(_decode(data), file_format, document)
         values = flatten(parsed.table, prefix)
-        return Layer(values, (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table)), is_tree=True)
-
-
-def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
-    """Combine files as Helm does: mappings merge, any other value replaces the earlier one, and null removes it."""
-    merged: dict[bytes, bytes] = {}
-    for layer in layers:
-        values = {key: value for key, value in layer.values.items() if value is not None}
-        if merged and layer.is_tree:
-            replaced = {key for key, value in layer.values.items() if value != b"{}"}
-            removed = replaced | _folders_of(layer.values)
-            for key in list(merged):
-                if key in removed or _folders_of([key]) & replaced:
-                    del merged[key]
-            for folder in _folders_of(merged):
-                values.pop(folder, None)  # an empty mapping adds nothing to an earlier one
-        merged |= values
-    return merged
-
-
-def _folders_of(keys: Iterable[bytes]) -> set[bytes]:
-    return {key[: slash.start()] for key in keys for slash in re.finditer(b"/", key)}
+        return Layer(values, (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table)), parsed.table)
 
 
 def write_tree(
@@ -108,6 +78,7 @@ def write_tree(
     prefix: bytes,
     *,
     existing: bytes = b"",
+    bases: Sequence[Table] = (),
     document: int | None = None,
     ignored_keys: Collection[bytes] = (),
 ) -> Export:
@@ -115,22 +86,24 @@ def write_tree(
 
     Args:
         existing: The file's contents; empty for a new file.
+        bases: The trees of the files that are imported before this one.
         ignored_keys: Keys that stay as the file has them.
 
     Raises:
         FormatError: If the file is malformed, a value is not UTF-8, or no edit gives exactly these settings.
     """
     text = _decode(existing)
-    if not text.strip():
+    may_stay_empty = bool(bases) and file_format == "yaml"
+    if not text.strip() and not may_stay_empty:
         text = "{}\n"
     with _limited_nesting():
         parsed = _parse(text, file_format, document)
-        current = flatten(parsed.table, prefix)
-        wanted = {key: value for key, value in current.items() if key in ignored_keys and value is not None}
+        current = merge_trees([*bases, parsed.table], prefix)
+        wanted = {key: value for key, value in current.items() if key in ignored_keys}
         wanted.update(values)
-        target = update_tree(parsed.table, _to_settings(wanted, file_format, prefix))
+        target = update_last_layer(bases, parsed.table, _to_settings(wanted, file_format, prefix))
         text, parsed = _edit(text, parsed, target, file_format, document)
-        imported = flatten(parsed.table, prefix)
+        imported = merge_trees([*bases, parsed.table], prefix)
         differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
         for key in differing_keys:
             if not _means_the_same(wanted.get(key), imported.get(key)):

@@ -40,7 +40,9 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
     for word in words:
         is_option = word.startswith("-") and word != "-"
         if word == "--" or (not is_option and _is_program(command, position)):
-            kept += [word, *words]
+            rest = list(words)
+            _check_arguments_before_program(command, position, rest)
+            kept += [word, *rest]
         elif is_option:
             flag = word.partition("=")[0] if word.startswith("--") else word[:2]
             owner = next((each for each in (command, root) if _takes_value(each, flag)), None)
@@ -62,6 +64,20 @@ def _takes_value(command: click.Command, flag: str) -> bool:
     return any(isinstance(each, click.Option) and flag in each.opts and not each.is_flag for each in command.params)
 
 
+def _argument_names(command: click.Command) -> list[str]:
+    return [str(each.name) for each in command.params if isinstance(each, click.Argument)]
+
+
 def _is_program(command: click.Command, position: int) -> bool:
-    names = [each.name for each in command.params if isinstance(each, click.Argument)]
-    return names[position:] == ["command"]
+    return _argument_names(command)[position:] == ["command"]
+
+
+def _check_arguments_before_program(command: click.Command, position: int, rest: list[str]) -> None:
+    """Refuse `elect NAME -- ./server`, which click would read as the VALUE ./server and no program."""
+    names = _argument_names(command)[position:]
+    if "command" not in names or position == 0:  # a careful script writes -- before all arguments
+        return
+    missing = names[: names.index("command")]
+    escapes_a_dash = any(word.startswith("-") for word in rest[: len(missing)])
+    if missing and rest and not escapes_a_dash:
+        raise click.UsageError(f"{command.name} needs {' and '.join(missing).upper()} before --, and COMMAND after it")

@@ -1,12 +1,14 @@
 """The `kv-client lease`, `lock` and `elect` commands."""
 
 import time
+from random import SystemRandom
 from typing import Final
 
 import click
 
+from kvclient._connection.backoff import restart_delay_s
 from kvclient.api.lease import DEFAULT_TTL_S
-from kvclient.blocking.recipes import Lock
+from kvclient.blocking.recipes import Election, Lock
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
@@ -16,10 +18,12 @@ from kvclient.cli.common import (
     fail,
     parse_lease_id,
     parse_ttl,
+    print_error,
     until_interrupted,
 )
 from kvclient.cli.processes import exit_like_command, interrupt_on_termination, run_while_held
 from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 
 TTL_OPTION: Final = click.option(
@@ -207,6 +211,8 @@ def elect(
     Waits to become the leader, then publishes VALUE until COMMAND ends or the process is interrupted. The environment
     variables and exit codes are the same as for kv-client lock.
 
+    Without --wait, a candidate that loses its lease before it leads, as in a long outage, campaigns again.
+
     \b
     Examples:
       kv-client elect scheduler 10.0.0.7:8080
@@ -219,10 +225,26 @@ def elect(
     with until_interrupted(), interrupt_on_termination():
         election = client.election(name, ttl)
         if value is not None:
-            _run_with_lock(election.campaign(value, timeout=wait), command)
+            leadership = _stand_by(election, value) if wait is None else election.campaign(value, timeout=wait)
+            _run_with_lock(leadership, command)
         else:
             for leader in election.observe():
                 render.print_leader(leader, settings.output)
+
+
+def _stand_by(election: Election, value: bytes) -> Lock:
+    """Campaign until elected, through any outage that begins after the candidate has joined the queue."""
+    has_queued = False
+    while True:
+        try:
+            return election.campaign(value)
+        except LeaseLost as error:
+            has_queued = True
+            print_error(f"{error}; campaigning again")
+        except (Unavailable, DeadlineExceeded, UnknownOutcome, ClusterChanged):
+            if not has_queued:  # the endpoints may be wrong
+                raise
+        time.sleep(restart_delay_s(SystemRandom()))
 
 
 def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> None:

@@ -7,10 +7,12 @@ import sys
 
 import pytest
 from kvclient import Client
+from kvclient.blocking.recipes import Election
 from kvclient.cli.common import ExitCode
+from kvclient.errors import Code, LeaseLost, PermissionDenied, Unavailable, UnknownOutcome
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, block_until
 
 # Run against kvstore only, not against etcd.
 pytestmark = pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)
@@ -173,3 +175,46 @@ def test_elect_and_listen(start_cli, client):
 def test_elect_requires_either_value_or_listen(cli):
     for arguments in (["scheduler"], ["--listen", "scheduler", "ada"]):
         assert "elect takes NAME VALUE, or --listen NAME" in error_line(cli("elect", *arguments).err)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("holder", ["elect", "group join"])
+def test_program_is_not_taken_for_a_forgotten_value(cli, holder):
+    for arguments in ("x -- nice true", "x --ttl 5 -- nice true", "x -- true"):
+        assert cli(*holder.split(), *arguments.split()).code == ExitCode.USAGE
+    for arguments in ("x -- -1 true", "-- -x me true", "-- x me true"):
+        cli.ok(*holder.split(), *arguments.split())
+
+
+@pytest.mark.slow
+def test_standby_that_loses_its_lease_still_takes_over(start_cli, client):
+    with client.election("x", ttl=600).campaign("first") as first:
+        standby = start_cli("elect", "x", "second", "--", "echo", "leading")
+        (queued,) = block_until(lambda: [kv for kv in client.scan("x/") if kv.key != first.key])
+        client.revoke_lease(queued.lease)
+    assert (standby.stdout.read(), standby.wait(WAIT_S)) == ("leading\n", 0)
+
+
+@pytest.mark.slow
+def test_standby_retries_only_an_outage_after_it_has_queued(cli, monkeypatch):
+    def error(kind):
+        return kind(code=Code.UNAVAILABLE, message="outage", endpoint="a")
+
+    def campaign_after_failures(*arguments, **options):
+        if failures:
+            raise error(failures.pop(0))
+        return campaign(*arguments, **options)
+
+    campaign = Election.campaign
+    monkeypatch.setattr(Election, "campaign", campaign_after_failures)
+    monkeypatch.setattr("kvclient.cli.leases.restart_delay_s", lambda _rng: 0)
+    cases = [
+        ([], [LeaseLost, Unavailable, UnknownOutcome, LeaseLost], 7),
+        ([], [Unavailable], ExitCode.FAILED),
+        ([], [LeaseLost, PermissionDenied], ExitCode.FAILED),
+        (["--wait", "60"], [LeaseLost], ExitCode.FAILED),
+    ]
+    failures = []
+    for options, kinds, code in cases:
+        failures.extend(kinds)
+        assert cli("elect", "x", "me", *options, "--", "sh", "-c", "exit 7").code == code

@@ -34,7 +34,16 @@ from kvclient.api.plan import (
     pair_up,
 )
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import Code, Compacted, DeadlineExceeded, FutureRevision, OutOfRange, PlanConflict, Unsupported
+from kvclient.errors import (
+    Code,
+    Compacted,
+    DeadlineExceeded,
+    FutureRevision,
+    NotFound,
+    OutOfRange,
+    PlanConflict,
+    Unsupported,
+)
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, key_or_prefix, single_key, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, V
@@ -322,6 +331,13 @@ class History(Generic[V]):
                     self._require_still_has(earlier, old)
                     old = earlier.old
                 effects[event.key] = Difference(event.key, old, event.kv)
+        if revisions and not effects:
+            numbers = " or ".join(map(str, sorted(revisions)))
+            message = (
+                f"there is no change of {self._name} in revision {numbers}, so nothing was undone; "
+                "look up the key and the revision in the history"
+            )
+            raise NotFound(code=Code.NOT_FOUND, message=message, endpoint=self._endpoint)
         return sorted(filter(differs, effects.values()), key=lambda effect: effect.key)
 
     async def _replay_only(self, revisions: set[int]) -> AsyncIterator[tuple[int, list[Event[bytes]]]]:
@@ -343,8 +359,9 @@ class History(Generic[V]):
     def _require_still_has(self, effect: Difference[bytes], found: KeyValue | None) -> None:
         """Raise `PlanConflict` unless a key was `found` with the value that `effect` gave it."""
         if differs(Difference(effect.key, effect.new, found)):
+            change = f"was changed again in revision {found.mod_revision}" if found else "was deleted later"
             message = (
-                f"'{to_printable(effect.key)}' has changed again since then, so nothing was undone; "
+                f"'{to_printable(effect.key)}' {change}, so nothing was undone; "
                 "undo the later change first, or roll back to a revision before both"
             )
             raise PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)

@@ -632,6 +632,7 @@ class Client(Blocking[AsyncClient[V]]):
         Raises:
             OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
                 the cluster's first write; to delete the keys, pass revision 1.
+            NotFound: If none of `changes` wrote to the key or prefix.
             PlanConflict: If the keys changed after `unchanged_since` or `changes`, or during the call.
             PlanTooLarge: If the writes, and a comparison for each key that stays, do not fit in one transaction.
             UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.

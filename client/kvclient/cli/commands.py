@@ -1,6 +1,5 @@
 """The `kv-client` command group, with its key-value, watch and status commands."""
 
-import shlex
 import sys
 from collections.abc import Iterator
 from typing import BinaryIO
@@ -33,6 +32,7 @@ from kvclient.cli.common import (
     fail_on_errors,
     parse_lease_id,
     parse_ttl,
+    prefix_hint,
     preview,
     print_error,
     revision_option,
@@ -226,15 +226,7 @@ def get(
     else:
         render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
-        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{_prefix_hint(key)}")
-
-
-def _prefix_hint(key: bytes) -> str:
-    """Explain why a KEY that looks like a directory or a pattern has matched nothing."""
-    if not key.endswith((b"/", b"*")):
-        return ""
-    stem = shlex.quote(preview(key.rstrip(b"*")))
-    return f"; for all keys that begin with {stem}, use --prefix {stem}"
+        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{prefix_hint(key)}")
 
 
 @main.command(name="del")
@@ -261,7 +253,7 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
     if result.deleted and prefix and to_folder(key) != key:  # rollback would take the same spelling for a folder
         command = undo.undo_command(settings, key, [result.revision], prefix=True)
         print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")
-    if not result.deleted and not prefix and (hint := _prefix_hint(key)):
+    if not result.deleted and not prefix and (hint := prefix_hint(key)):
         print_error(f"key not found: {preview(key)}{hint}")
 
 

@@ -185,6 +185,14 @@ def _advise_on_option(error: click.NoSuchOption) -> str:
     return " Write -- before a negative number" if error.option_name[1:].isdigit() else ""
 
 
+def prefix_hint(key: bytes) -> str:
+    """Explain why a KEY that looks like a directory or a pattern has matched nothing."""
+    if not key.endswith((b"/", b"*")):
+        return ""
+    stem = shlex.quote(preview(key.rstrip(b"*")))
+    return f"; for all keys that begin with {stem}, use --prefix {stem}"
+
+
 def print_error(text: str) -> None:
     """Print `text` as a single line on stderr. A failure to do so is ignored, so that the exit code stays true."""
     try:

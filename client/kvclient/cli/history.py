@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from kvclient.api.history import Moment, format_time, parse_moment
+from kvclient.blocking.client import Client
 from kvclient.cli import denials, plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
@@ -16,6 +17,7 @@ from kvclient.cli.common import (
     check_key,
     check_prefix,
     fail,
+    prefix_hint,
     preview,
     print_error,
     to_folder,
@@ -61,10 +63,7 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
     key = _select(key, prefix=prefix)
     client = settings.connect()
     if since is not None:
-        try:
-            client.revision_at(since)
-        except Compacted as error:
-            print_error(f"warning: {error.message}; before that, only the last value of each key is retained")
+        _warn_if_compacted(client, key, since)
     rows = []
     is_empty = True
     for event in client.history(key, prefix=prefix, since=since):
@@ -82,7 +81,16 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
     if rows:
         render.print_table(("revision", "time", "author", "event", "key", "value"), rows)
     if is_empty:
-        fail(ExitCode.NEGATIVE_RESULT, f"no retained changes: {preview(key)}")
+        hint = "" if prefix else prefix_hint(key)
+        fail(ExitCode.NEGATIVE_RESULT, f"no retained changes: {preview(key)}{hint}")
+
+
+def _warn_if_compacted(client: Client, key: bytes, since: Moment) -> None:
+    # A revision is checked by reading the first key of the namespace, and the user may be limited to `key`.
+    try:
+        client.namespace(key).revision_at(since)
+    except Compacted as error:
+        print_error(f"warning: {error.message}; before that, only the last value of each key is retained")
 
 
 @click.command()
@@ -117,6 +125,9 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
         render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:
         plans.print_differences(result)
+    hint = "" if prefix else prefix_hint(key)
+    if hint and not result.differences:
+        print_error(f"no difference in the key {preview(key)}{hint}")
 
 
 @click.command()
@@ -124,7 +135,12 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 @_FOLDER_OPTION
 @click.option("--to", type=parse_moment, metavar="MOMENT", help="The moment whose values to restore.")
 @click.option(
-    "--change", "changes", type=_parse_revisions, metavar="REVISION,...", help="Undo only what these revisions wrote."
+    "--change",
+    "change_lists",
+    type=_parse_revisions,
+    multiple=True,
+    metavar="REVISION,...",
+    help="Undo only what these revisions wrote.",
 )
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
@@ -138,7 +154,7 @@ def rollback(
     *,
     prefix: bool,
     to: Moment | None,
-    changes: list[int] | None,
+    change_lists: tuple[list[int], ...],
     yes: bool,
     dry_run: bool,
     show_values: bool,
@@ -167,9 +183,11 @@ def rollback(
     """
     key = _select(key, prefix=prefix)
     check_prefix(key, allows_all=allows_all)
+    changes = [revision for revisions in change_lists for revision in revisions] or None
     if to is not None and changes:
         raise click.UsageError("--to and --change are mutually exclusive")
-    roll_back = partial(settings.connect().rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
+    client = settings.connect()
+    roll_back = partial(client.rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
     plan = roll_back(to, dry_run=True)
     target = f" to revision {plan.to}" if plan.to else ""
     question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))}{target}?"
@@ -184,5 +202,12 @@ def rollback(
         command = undo.undo_command(settings, key, plan.revisions, prefix=prefix)
         click.echo(f"rolled back in revision {plan.revision}; to undo: {command}")
     elif not plan.differences:
-        detail = f" under '{preview(key)}'" if prefix else "; for the keys of a folder, add --prefix"
+        detail = f" under '{preview(key)}'" if prefix else _explain_unchanged(client, key)
         click.echo(f"nothing to roll back{detail}")
+
+
+def _explain_unchanged(client: Client, key: bytes) -> str:
+    (kv,) = client.get_many([key])
+    if kv is None:
+        return "; for the keys of a folder, add --prefix"
+    return "; a key with a TTL or a lease is left alone" if kv.lease else ""

@@ -9,6 +9,7 @@ import click
 from kvclient.blocking.client import Client
 from kvclient.cli import render
 from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview
+from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 
 _KEYS_PER_ENTRY: Final = 16  # reading about this many keys of a subfolder costs less than a request that skips them
@@ -35,7 +36,7 @@ def ls(settings: Settings, folder: bytes) -> None:
     prefix = folder and folder.removesuffix(b"/") + b"/"
     names = _list_folder(client, prefix)
     first = next(names, None)
-    if first is None and folder != prefix and client.range(folder, folder + b"\0", count_only=True):
+    if first is None and folder != prefix and _is_readable_key(client, folder):
         first = folder
     names = chain([first] if first else [], names)
     if settings.output == "json":
@@ -47,6 +48,13 @@ def ls(settings: Settings, folder: bytes) -> None:
             click.echo(to_printable(name))
     if folder and first is None:
         fail(ExitCode.NEGATIVE_RESULT, f"no key begins with {preview(prefix)}")
+
+
+def _is_readable_key(client: Client, key: bytes) -> bool:
+    try:
+        return bool(client.range(key, key + b"\0", count_only=True))
+    except PermissionDenied:  # a permission for the folder app/ does not cover the key app
+        return False
 
 
 def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:

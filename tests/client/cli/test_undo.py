@@ -189,3 +189,51 @@ def test_denial_names_the_folder_that_needs_the_permission(cli, client):
     for command in commands:
         result = cli("--user", "guest:hunter2", *command.split(), stdin=b'{"k": 1}')
         assert "'shop/'" in result.err, command
+
+
+def test_user_of_one_folder_gets_the_same_answers_about_it_as_root(cli, client):
+    client.put("shop/k", "new")
+    client.delete("shop/k")
+    cli.ok("compaction", "3")
+    add_user(client, "read")
+    commands = ["ls shop", "ls shop/"]
+    for revision in (2, 3, 4, 99):
+        commands += [f"export shop --rev {revision}", f"get shop/k --rev {revision}"]
+        for command in ("history --since", "diff --since", "rollback --dry-run --to", "rollback --dry-run --change"):
+            commands.append(f"{command} {revision} --prefix shop")
+    for command in commands:
+        root, ada = (cli("--user", f"{user}:hunter2", *command.split()) for user in ("root", "ada"))
+        assert (ada.code, ada.out, bool(ada.err)) == (root.code, root.out, bool(root.err)), (command, ada)
+
+
+def test_repeated_change_option_undoes_each_revision(cli, client):
+    before = contents(client)
+    client.put("shop/k", "bad")
+    client.put("shop/added", "bad")
+    cli.ok("rollback", "--prefix", "shop", "--change", "3", "--change", "4", "--yes")
+    assert contents(client) == before
+
+
+def test_undo_of_a_revision_that_wrote_elsewhere_fails(cli, client):
+    client.put("shop/k", "bad")
+    client.put("shop-admin/k", "theirs")
+    for selection in ("--prefix shop --change 4", "shop --change 3", "--prefix shop/k --change 3"):
+        assert cli("rollback", "--yes", *selection.split()).code == ExitCode.FAILED
+    cli.ok("rollback", "--yes", "--prefix", "shop", "--change", "3,4")
+    assert [kv.value for kv in client.get_many(KEYS[:2])] == [b"old", b"theirs"]
+
+
+def test_refused_undo_names_the_later_change(cli, client):
+    client.put("shop/k", "bad")
+    client.put("shop/k", "theirs")
+    assert "revision 4" in cli("rollback", "shop/k", "--change", "3").err
+
+
+def test_empty_answer_suggests_prefix_only_for_a_folder(cli, client):
+    for command in ("history", "diff"):
+        assert "--prefix shop/" in cli(command, "shop/", "--since", "1").err
+        assert "--prefix" not in cli(command, "--prefix", "shop/", "--since", "2").err
+    assert b"--prefix" in cli.ok("rollback", "shop")
+    assert b"--prefix" not in cli.ok("rollback", "shop/k", "--to", "2")
+    client.put("shop/k", "bad", ttl=600)
+    assert b"lease" in cli.ok("rollback", "shop/k")

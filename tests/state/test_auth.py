@@ -223,7 +223,7 @@ def test_tokens_expire_and_are_evicted_as_a_scan_of_all_would_decide(monkeypatch
 
         assert store.auth.tokens.keys() == {*kept, token_hash.hex()}
         if step % 50 == 25:
-            store.commit_to_sqlite()
+            store.commit_to_sqlite(())
             store = crash_and_reopen(store)
 
 

@@ -209,7 +209,10 @@ class _Service:
             self.connection.token_header = _encode_token(rpc.AuthenticateResponse.FromString(response).token)
 
     async def _hold_lease(self) -> None:
-        if not (self._lease_id and self._is_registered):
+        if self._lease_id and not self._is_registered:  # the put may have failed because the lease is gone
+            renewal = rpc.LeaseKeepAliveRequest(ID=self._lease_id)
+            self._on_renewed(await self.connection.call("Lease/LeaseKeepAlive", renewal))
+        if not self._lease_id:
             response = await self.connection.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=self._fleet.ttl_s))
             self._lease_id = rpc.LeaseGrantResponse.FromString(response).ID
             self._is_registered = False

@@ -186,7 +186,7 @@ class Planner:
             if file.end <= end or file.kind == "base":
                 continue
             if file.first > end:
-                if file.kind == "start" and file.end <= self.bases[-1].end:  # a gap, after which all is well again
+                if file.kind == "start" and file.end <= self.bases[-1].end:  # a gap, but a later base follows it
                     return span
                 break
             span.files.append(file)
@@ -242,7 +242,8 @@ def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> l
 
 
 def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]:
-    # Only replaying finds the end, unless the time is one that `spans` or an error has named.
+    # Only a replay can find the last file needed, unless `time_ms` is exactly a segment's time, as the times in `spans`
+    # and in error messages are.
     for index, file in reversed(list(enumerate(files))):
         if file.kind == "log" and file.time_ms == time_ms:
             return files[: index + 1]
@@ -279,7 +280,8 @@ class Archive:
         self._location = location
         self._warn = warn
         self.ignored: list[File] = []
-        manifest = Manifest.read(location)  # before the listing, so that it promises no file that that lacks
+        # Read the manifest first, so that the listing includes every file that the manifest implies.
+        manifest = Manifest.read(location)
         self._versions = versions = list_files(location)
         self._files = [file for file in versions if end is None or file.end <= end]
         if manifest is None:
@@ -349,7 +351,7 @@ class Archive:
                 self._ignore(files[0], str(error))
 
     def verify(self, progress: Callable[[int, int], None]) -> None:
-        """Restore each base and replay it up to the next, in a temporary directory. Warn of what cannot be."""
+        """Restore each base in a temporary directory and replay it up to the next base. Warn of files that fail."""
         replayed = set()
         while True:
             plans = [
@@ -392,7 +394,7 @@ class Archive:
         base = files[0]
         location = self._location
         revision, time_ms = (None, _unix_ms(to)) if isinstance(to, datetime) else (to, inf)
-        # These slots were decided by that time, even if wrong clocks, which have since been corrected, stamped them.
+        # The slots below `earlier_end` were decided by `time_ms`, even if a wrong clock gave them later stamps.
         earlier_end = max((file.end for file in files if file.time_ms <= time_ms), default=0)
         suspect = base  # the file to blame for an error
 
@@ -421,7 +423,8 @@ class Archive:
                             f"{location.describe(file.name)} is intact, but {error.problem}; restore with "
                             f"--to {store.revision}, from a later base, or with the release that wrote it"
                         ) from error
-                    while store.collect_garbage(rows_max=_GARBAGE_ROWS):  # as a node does, to need no more room
+                    # Collect garbage as a node does, so that the restore needs no more disk space than a node.
+                    while store.collect_garbage(rows_max=_GARBAGE_ROWS):
                         pass
                 store.commit_to_sqlite(NOTHING_UNLOGGED)
                 if store.applied_end == segment.applied_end and store.revision != revision:
@@ -495,7 +498,7 @@ class _BatchUpTo:
                 yield part
 
     def _parts(self, entry: Entry, revisions: int) -> Iterator[Entry]:
-        """Yield `entry` in parts such that one ends after that many revisions."""
+        """Yield `entry`, split if necessary so that applying can stop after `revisions` more revisions."""
         if len(entry.put_batch.keys) > revisions:
             yield from split_entry(entry)
         elif len(entry.update_leases.expire) > revisions:  # it has no session, so the parts are not taken for retries

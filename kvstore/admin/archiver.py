@@ -2,16 +2,17 @@
 
 It has three steps, which run in separate threads so that a slow one does not hold up the others:
 
-- `follow` polls the log like any client, so the cluster keeps nothing for it. If no node still has the slots that it
-  needs, there is a *gap*, and it follows the log from the present.
+- `follow` polls the log like any client, so the cluster retains no slots for the archiver. If every node has
+  truncated the next slot to copy, the archive has a *gap*, and copying resumes at the current end of the log.
 - `reconcile` lists the archive, reads back the files that are new or changed, compares them with the cluster's history,
-  and asks restore's planner what they can restore. The metrics and all decisions come from its `Report` (Honest
-  reports). It remembers only how far it has written, which adds files that must exist; those are read back too.
-- `maintain` does what that report finds due: a base, pruning, or a *drill*, which is a trial restore.
+  and asks `Planner` what they can restore. The metrics and all decisions come from the resulting `Report` (Honest
+  reports). The archiver remembers only how far it has written. That tells it which files must exist, but even those
+  count only once they have been read back.
+- `maintain` runs the jobs that the report lists as due: a new base, pruning, or a *drill*, which is a trial restore.
 
-Only one archiver runs on an archive: a new one takes over if the manifest has stopped changing, and one that finds
-another's name in it exits. Two can overlap briefly, which is harmless, because a slot has the same value for both.
-The new one therefore copies the log while it waits to take over, before the cluster truncates it.
+Only one archiver runs on an archive. A new archiver takes over once the manifest has stopped changing, and an archiver
+exits if it finds another owner in the manifest. A brief overlap is harmless, because both copy the same value for each
+slot. A new archiver therefore starts copying while it waits to take over, before the cluster truncates the log.
 """
 
 import logging
@@ -62,23 +63,23 @@ _RETRY_MIN_S = 5.0
 _RETRY_MAX_S = 900.0
 _CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
 _RELEASE_WAIT_S: Final = 2.0  # how long an archiver that must stop waits for the storage
-_RECENT_SLOTS: Final = (1_000, 30_000)  # a start first lists only the files of so many slots
+_RECENT_SLOTS: Final = (1_000, 30_000)  # `_find_tip` lists the files of this many recent slots before it lists all
 
 
 class Report(NamedTuple):
-    """The result of a reconciliation. The default claims nothing, and stands in after one has failed."""
+    """The result of a reconciliation. After a failure, the default `Report()` says that nothing can be restored."""
 
-    span: Span | None = None  # the newest, of files that have been read back
+    span: Span | None = None  # the newest span among the files that have been read back
     is_whole: bool = False  # whether `span` reaches the last slot that was copied
     gap_count: int = 0
     problems: tuple[str, ...] = ()
-    due: frozenset[str] = frozenset()  # of "base", "prune" and "drill"
-    oldest_kept: File | None = None  # the base that makes `expired` needless
+    due: frozenset[str] = frozenset()  # the jobs to run: any of "base", "prune" and "drill"
+    oldest_kept: File | None = None  # the oldest base to keep; the `expired` files precede it
     expired: tuple[File, ...] = ()
 
 
 class _Verdict(NamedTuple):
-    """What reading a file showed. It holds for `version`, which is None if the file should be read again."""
+    """The result of verifying one `version` of a file. `version` is None if the file must be read again."""
 
     version: Version | None
     problem: str = ""
@@ -86,7 +87,7 @@ class _Verdict(NamedTuple):
 
 
 class _Tip(NamedTuple):
-    """The newest segment or start, and the last page that was read for it."""
+    """The end of the archived log: the newest segment or start file, and the last log page that was read for it."""
 
     file: File
     page: LogReadResponse
@@ -101,7 +102,7 @@ class Archiver(Collector):
         keep_s: How far back the archive must be able to restore.
         drill_interval_s: Time between two drills; 0 for none.
         takeover_s: How long the manifest must stay unchanged before its owner counts as dead.
-        clock: Monotonic seconds, for waits and retries. The three schedules follow the cluster's clock.
+        clock: Monotonic seconds, for waits and retries. Bases, pruning and drills follow the cluster's clock.
     """
 
     def __init__(
@@ -142,8 +143,8 @@ class Archiver(Collector):
         Raises:
             AdminError: If the archive belongs to another cluster, history or archiver, or with `once` if a job other
                 than pruning fails.
-            KvError: If the cluster fails at the start, or with `once`. Later failures are retried.
-            StorageUnavailable: Likewise, for the archive.
+            KvError: If a call to the cluster fails during `claim`, or at any time with `once`. Otherwise it is retried.
+            StorageUnavailable: If the archive's storage fails, in the same cases.
         """
         self.claim(stop)
         try:
@@ -157,7 +158,10 @@ class Archiver(Collector):
         self._release()
 
     def _release(self) -> None:
-        """Spare the next archiver its wait. Background steps end at their next `_check_running`."""
+        """Clear the manifest's owner, so that the next archiver need not wait to take over.
+
+        Background steps end at their next `_check_running`.
+        """
         self._is_stopping = True
         with suppress(AdminError):
             self._renew(owner="")
@@ -236,7 +240,10 @@ class Archiver(Collector):
         self._manifest.write(self._location)
 
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
-        """Return the newest intact segment or start. Listing days of files could take longer than the log lasts."""
+        """Return the newest intact segment or start file, or None if there is none.
+
+        Recent files are listed first: while days of files were being listed, the cluster could truncate its log.
+        """
         for first_slot in sorted({0, *(max(manifest.end - slots, 0) for slots in _RECENT_SLOTS)}, reverse=True):
             for file in sorted(list_files(self._location, first_slot), key=lambda file: -file.end):
                 if first_slot and file.end < manifest.end:
@@ -263,7 +270,10 @@ class Archiver(Collector):
                 raise self._in_use(stored)
 
     def _renew(self, **changes: Any) -> None:
-        """Write the manifest. If the stored one is not the last that was written, the other files may be gone too."""
+        """Write the manifest with `changes`, or raise `AdminError` if another archiver or cluster has the archive.
+
+        If the stored manifest is not the one last written, other files may be lost too, so a reconciliation is due.
+        """
         with self._manifest_lock:
             last = self._manifest
             self._manifest = last._replace(renewals=last.renewals + 1, **changes)
@@ -272,7 +282,7 @@ class Archiver(Collector):
                 self._reconcile_at = -inf
             if stored is not None:
                 self._check_cluster(stored.cluster_id, last.cluster_id)
-                # A request that timed out can still take effect, even after its sender has been replaced.
+                # A previous archiver's write of the manifest may have timed out, and still take effect now.
                 is_late_write = stored.renewals < self._claimed_at_renewal
                 if stored.owner not in ("", last.owner) and not is_late_write:
                     raise self._in_use(stored)
@@ -290,8 +300,8 @@ class Archiver(Collector):
             raise AdminError("the archiver is stopping")
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
-        """Return a page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
-        # Read these before the call, which is linearizable, so that its answer includes them.
+        """Return a log page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
+        # Take the tip and the manifest before the linearizable call, so that neither is ahead of its answer.
         tip = self._tip
         manifest = self._manifest
         page = self._client.maintenance.read_log(first_slot)
@@ -315,7 +325,7 @@ class Archiver(Collector):
         try:
             tip = self._tip = self._copy_log()
         except (KvError, StorageUnavailable):
-            self._renew()  # or another archiver would take this one for dead
+            self._renew()  # keep the manifest changing, so that no other archiver takes over
             raise
         is_current = tip.file.end >= tip.page.applied_end
         changes = {"time_ms": tip.page.time_ms} if is_current else {}
@@ -350,10 +360,10 @@ class Archiver(Collector):
         else:
             file = File(first, end, last.revision, max(last.time_ms, *map(batch_time_ms, segment.values)), "log")
         self._write(file, segment)
-        return _Tip(file, page)  # the segment would stay in memory while the next one is built
+        return _Tip(file, page)  # not `segment`, which would then stay in memory while the next one is built
 
     def _write(self, file: File, segment: LogReadResponse) -> None:
-        run = last_run_below(runs_of(segment), file.end)  # one is enough to identify the history
+        run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
         segment.ClearField("runs")
         if run is not None:
             segment.runs.add(first_slot=run.first_slot, digest=run.digest)
@@ -385,7 +395,8 @@ class Archiver(Collector):
             return report
 
     def _survey(self) -> Report:
-        # In this order, the manifest promises no file that the listing lacks, and no file is ahead of `present`.
+        # The order of these reads matters: the listing must include every file that the manifest implies, and `present`
+        # must be at least as new as every listed file.
         written_end = self._manifest.end
         manifest = Manifest.read(self._location)
         versions = list_files(self._location)
@@ -393,8 +404,8 @@ class Archiver(Collector):
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
             return Report(problems=(f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?",))
         if manifest.end < written_end:
-            # A write has failed, or one that had timed out has put an older manifest back. The later files are usable
-            # all the same, but only their names tell a restore which times they cover.
+            # A write of the manifest has failed, or a delayed write has put an older manifest back. The files beyond
+            # its end are still usable, but only their names tell a restore which times they cover.
             manifest = manifest._replace(end=written_end, time_ms=0)
         verdicts = self._read_back(versions, present, manifest)
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
@@ -404,7 +415,7 @@ class Archiver(Collector):
         if report.oldest_kept is not None:
             expired = [file for file in _files_before(report.oldest_kept, versions) if file.name not in foreign]
             report = report._replace(expired=tuple(expired))
-        # These were taken a moment ago, and the next segment will reach them.
+        # These bases are ahead of the copied log. The next segment will reach them.
         new_bases = [file for file in _intact_bases(verdicts) if file.end > manifest.end]
         return report._replace(due=self._find_due_jobs(report, new_bases, now_ms=present.time_ms))
 
@@ -413,7 +424,7 @@ class Archiver(Collector):
     ) -> Report:
         """Return what the listed files can restore, and what is wrong with them."""
         problems = {file: f"{verdict.problem}; ignoring it" for file, verdict in verdicts.items() if verdict.problem}
-        # Later files were written during the listing, or are bases that the next segment will reach.
+        # Files beyond `manifest.end` were written during the listing, or are bases ahead of the copied log.
         usable = [file for file in listed if file not in problems and file.end <= manifest.end]
         planner = Planner(self._location.url, usable, manifest)
         verified = Planner(self._location.url, [file for file in usable if file in verdicts], manifest)
@@ -443,7 +454,8 @@ class Archiver(Collector):
     ) -> dict[File, _Verdict]:
         """Read the files that are new or changed, newest first, and return the verdicts on all that have been read.
 
-        Each call goes back only one intact base further than the last, so a start need not read the whole archive.
+        Each call reads one intact base further into the past than the previous call, so that a starting archiver can
+        report without reading the whole archive.
         """
         verdicts = {file: known for file, known in self._verdicts.items() if known.version == versions.get(file, ())}
         self._verdicts = verdicts  # so that what has been read is kept if the storage fails halfway
@@ -482,17 +494,18 @@ class Archiver(Collector):
                 runs = runs_of(segment)
         except UnusableBackup as error:
             return _Verdict(version, str(error))
-        except (StorageRefused, OSError) as error:  # a storage that does not answer fails the whole reconciliation
+        except (StorageRefused, OSError) as error:  # any other `StorageUnavailable` fails the whole reconciliation
             return _Verdict(None, str(error), is_foreign=file.name in self._manifest.foreign)
         if _is_in_history(file.end, runs, present):
             return _Verdict(version)
         return _Verdict(version, f"{self._location.describe(file.name)} is not from this cluster's history", True)
 
     def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:
-        """Return the newest base that is old enough to begin the window, both by the clock and by the later bases.
+        """Return the newest base that is at least `keep_s` old, or None if there is none.
 
-        A clock that jumps makes one step between two bases look long. So no step counts for more than the interval
-        between bases, and the longest does not count at all.
+        The base must be that old both by the cluster's clock and by the sum of the steps in time between later bases. A
+        clock that jumps makes one step look long. Each step therefore counts for at most `base_interval_s`, and the
+        longest step does not count at all.
         """
         limit_ms = self._base_interval_ms
         age_ms = longest_ms = 0.0
@@ -538,12 +551,13 @@ class Archiver(Collector):
         report = self.report
         if (base := report.oldest_kept) is None:
             return
-        # Read it again, however recently that was done: it is about to become the only way into its period.
+        # Verify the base again: once the older files are deleted, no other base can restore the period after it.
         if problem := self._judge(self._read_log(_PRESENT), base, None).problem:
             self._read_again([base])
             raise UnusableBackup(problem)
         for file in report.expired:
-            if file.kind == "base":  # these go first and in order, so that a crash while deleting leaves no hole
+            # Delete bases first, oldest first, so that a crash leaves none without its segments.
+            if file.kind == "base":
                 self._delete(file)
         list(map_ahead(self._delete, (file for file in report.expired if file.kind != "base")))
 
@@ -567,7 +581,7 @@ class Archiver(Collector):
         self._renew(drill_ms=tip.page.time_ms)
 
     def _read_again(self, files: Iterable[File]) -> None:
-        """Make reconciling look at files that have decayed, although their listing may be the same."""
+        """Make the next reconciliation verify `files` again. Damage to a file need not show in the listing."""
         with self._reconcile_lock:
             for file in files:
                 self._verdicts.pop(file, None)
@@ -589,7 +603,10 @@ def _files_before(base: File, files: Collection[File]) -> list[File]:
 
 
 def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:
-    """Return whether the slots below `end` with these runs are the cluster's, as far as both sides can tell."""
+    """Return whether the archived slots below `end`, which `runs` identify, belong to the cluster's history.
+
+    If the archive or the cluster has no run for slot `end - 1`, it is enough that the cluster has applied that slot.
+    """
     ours = last_run_below(runs, end)
     theirs = last_run_below(runs_of(present), end)
     return end <= present.applied_end and (ours is None or theirs is None or ours == theirs)

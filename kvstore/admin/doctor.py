@@ -41,7 +41,10 @@ class Finding(NamedTuple):
 
 @dataclass(slots=True)
 class NodeReport:
-    """What one endpoint answered. `clock_offset_s` is the least difference from this machine's clock."""
+    """What one endpoint answered.
+
+    `clock_offset_s` is the least by which the node's clock can differ from this machine's.
+    """
 
     endpoint: str
     member_id: int = 0
@@ -57,7 +60,7 @@ class NodeReport:
 
     @property
     def impairments(self) -> tuple[Impairment, ...]:
-        """Those that the node's metrics report."""
+        """The impairments that the node's metrics report."""
         active = {s.labels["reason"] for s in self.samples if s.name == "kvstore_impaired" and s.value}
         return tuple(each for each in Impairment if each.name.lower() in active)
 
@@ -218,7 +221,10 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
 
 
 def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:
-    """Find a volume that is nearly full, or too small for what the store holds. Most stores never near their quota."""
+    """Find a volume that is nearly full, or too small for what the store holds.
+
+    The volume is not compared with the quota, because most stores stay far below theirs.
+    """
     free_bytes = node.value("kvstore_disk_free_bytes")
     volume_bytes = free_bytes + node.value("etcd_mvcc_db_total_size_in_bytes") + node.value("kvstore_log_size_bytes")
     quota_bytes = node.value("etcd_server_quota_backend_bytes")

@@ -115,7 +115,7 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
     users = {user: source.auth.user_roles(user) for user in source.auth.users()}
     try:
         is_enabled = source.auth.status().enabled
-    except Unsupported:  # etcd 3.4 does not tell, so stay closed if it could be enabled
+    except Unsupported:  # etcd 3.4 lacks this call; assume that authentication is on if a root user allows it
         is_enabled = ROOT in users.get(ROOT, ())
     commands = []
     for role in roles:

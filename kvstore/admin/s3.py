@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 TIMEOUT_MIN_S = 5.0
 _TOOK_MAX_S: Final = 10.0  # limits how far the timeout of a small request grows while nothing answers
-_TIMEOUT_FACTOR: Final = 4  # a request may take this many times as long as the last of its size
+_TIMEOUT_FACTOR: Final = 4  # a request may take this many times as long as the last request of similar size
 _UNMEASURED_BYTES_PER_S: Final = 200_000
 _PART_BYTES: Final = 8 << 20
 _PARTS_MAX: Final = 10_000

@@ -139,7 +139,7 @@ class Account(_Branch):
     Attributes:
         caller: The user, host or anonymous pool that is charged.
         is_anonymous: Whether the connection is in an anonymous pool.
-        is_exempt: Whether the connection is neither charged nor made to wait, as that of a peer is not.
+        is_exempt: Whether the connection is neither charged nor made to wait. A peer's connection is exempt.
         unsent_bytes: The held bytes that wait for the client to read them.
         reserved_bytes: The held bytes that are reserved for the rest of its large requests.
     """
@@ -158,7 +158,7 @@ class Account(_Branch):
         self._path: tuple[Group, ...] = ()  # from the parent to the root
 
     def log_in(self, user: str) -> None:
-        """Charge `user` from now on or, with the empty name of a cluster without authentication, the host."""
+        """Charge `user` from now on. If `user` is empty because authentication is off, charge the host."""
         kind: Kind = "user" if user else "host"
         name = user or self.host
         is_logged_in = self.caller.kind == kind and self.caller.name == name
@@ -219,7 +219,10 @@ class Account(_Branch):
     # Time
 
     def must_wait(self) -> bool:
-        """Return whether a slice has to queue, given that the scheduler `is_contended`. Not if under its share."""
+        """Return whether a slice has to queue, given that the scheduler `is_contended`.
+
+        While the turn or pause has time left, an account that is under its fair share need not queue.
+        """
         if self.scheduler.left_s > 0 and not self.waiting:
             branch: _Branch = self
             for group in self._path:
@@ -254,7 +257,7 @@ class Account(_Branch):
             self.scheduler.run_slice(self, work)
 
     def move_to_back(self) -> None:
-        """Let the next slice follow all that the connection's neighbours have waiting."""
+        """Put this account's next slice behind those of the other waiting accounts in its group."""
         self.tag = max([self.tag, *(tag for tag, _, _ in self._path[0].queue)])
 
     def is_slice_over(self) -> bool:
@@ -281,8 +284,9 @@ class Account(_Branch):
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            # Its tasks go first: they free memory that is no longer counted or, in a shared account, serve many calls.
-            # With less than full credit, they would wait for as long as any nearly idle connection had work.
+            # The tasks of a closed account go first, because they free memory that is no longer counted. So do those of
+            # a shared account, which serve many calls. With less than a full slice of credit, they would wait for as
+            # long as any nearly idle connection had work.
             self.tag = self.parent.clock - SLICE_S
 
     def next_slice(self, _now: float) -> _Slice | None:
@@ -304,7 +308,10 @@ class Account(_Branch):
             self.scheduler.measure_memory()
 
     def note_transfers(self, *, unsent_bytes: int, reserved_bytes: int) -> None:
-        """Report what the client has yet to read, and reserve what it has yet to send. Less of either is progress."""
+        """Record the bytes that the client has yet to read, and reserve memory for those that it has yet to send.
+
+        A decrease in either number counts as progress of the client.
+        """
         if unsent_bytes < self.unsent_bytes or reserved_bytes < self.reserved_bytes:
             self.scheduler.awaited_since.pop(self, None)
         if (unsent_bytes or reserved_bytes) and not self.is_closed:
@@ -347,7 +354,10 @@ class Account(_Branch):
         return self._is_below(self._for_requests(INPUT)) or self.is_within_share()
 
     def can_parse_large_request(self) -> bool:
-        """Return whether to parse a large request. Input stops sooner, because only serving it frees its memory."""
+        """Return whether there is memory to parse a large request.
+
+        The threshold is higher than that for reading input, because only serving a request frees its memory.
+        """
         return self._is_below(self._for_requests(PARSING))
 
     def is_within_share(self, size: int = 0) -> bool:
@@ -620,7 +630,7 @@ class Scheduler:
                 now = self.clock()
                 seconds = now - started_at
                 account.charge(seconds)
-                if not self.is_contended:  # whatever else has had the loop since the last slice earns callers as much
+                if not self.is_contended:  # callers earn the time that has passed since the last slice
                     self.left_s = min(self.left_s + started_at - self._slice_ended_at, 2 * TURN_S)
                 self.left_s -= seconds
                 self._slice_ended_at = now
@@ -674,7 +684,7 @@ class Scheduler:
         self._measured_at = self.clock()
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes  # `Account.hold` then measures again
         gauge.measure(root.held_bytes)
-        left_bytes = gauge.usable_bytes - gauge.missed_bytes  # the accounts cannot have what they have failed to count
+        left_bytes = gauge.usable_bytes - gauge.missed_bytes  # memory that no account has declared lowers the limit
         floor_bytes = int(self.memory_max * FLOOR)
         limit = max(left_bytes, floor_bytes)
         root.memory_max = limit + self.overcommit_bytes
@@ -706,13 +716,13 @@ class Scheduler:
         """
         started_at = self.clock()
         self.responses_may_exceed_limit = not self._is_filled_by_responses()
-        self.measure_memory()  # which withdraws that permission while the node is within its limit
+        self.measure_memory()  # this clears `responses_may_exceed_limit` while the node is within its limit
         has_woken = self._end_waits()
         for wait in self._waits.values():
             wait.account.caller.slowed_at = started_at
         blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
         self._note_input_progress(blocked, has_woken=has_woken)
-        if not has_woken:  # those who are woken must still find their room
+        if not has_woken:  # lowering the limit now could take the room that the woken tasks need
             self._adjust_overcommit(blocked)
         if self._waits:
             self._schedule_poll(last_poll_s=self.clock() - started_at)
@@ -745,12 +755,12 @@ class Scheduler:
         for woken, account in sorted(ready, key=lambda one: (one[1].caller.held_bytes, one[1].held_bytes)):
             woken.set_result(None)
             if self._waits[woken].blocks_input and account in self.awaited_since:
-                self.awaited_since[account] = time.monotonic()  # it was the node that was late
+                self.awaited_since[account] = time.monotonic()  # the client is not to blame for this wait
         self._waits = {woken: wait for woken, wait in self._waits.items() if not woken.done()}
         return bool(ready)
 
     def _will_free_memory(self, blocked: set[Account]) -> bool:
-        """Return whether work is under way that frees memory without getting any: transfers, or queued writes."""
+        """Return whether work is under way that frees memory without needing more: transfers, or queued writes."""
         in_transit_bytes = sum(account.held_bytes for account in self.awaited_since.keys() - blocked)
         return in_transit_bytes > self.root.memory_max * IN_TRANSIT or self.writes.has_waiting
 
@@ -771,7 +781,7 @@ class Scheduler:
         """If memory is needed, close the largest connection that holds more than its share and makes no progress.
 
         Either its client has stopped, or the `blocked` connections hold the memory that they all have been waiting for.
-        Beyond the limit they get ever less time, in case something grows without waiting.
+        The further the node exceeds its limit, the shorter the grace period, in case memory grows where nothing waits.
         """
         if not self._needs_memory(blocked):
             return

@@ -88,7 +88,7 @@ class WriteWindow:
         self._units = 0
         self._apply_s = 0.0
         self._arrivals = itertools.count()
-        self._unit_s = 0.0  # the time of applying that a unit would owe if it had always been in flight
+        self._unit_s = 0.0  # the running total of apply time per unit in flight; a ticket pays for its increase
 
     @property
     def has_waiting(self) -> bool:
@@ -124,7 +124,7 @@ class WriteWindow:
         return ticket
 
     def leave(self, ticket: Ticket, *, is_applied: bool) -> None:
-        """Charge the writes their part of the time of applying, and admit those that were waiting for their place."""
+        """Charge the ticket's writes their share of the apply time, and admit the caller's waiting writes that fit."""
         if (caller := ticket.caller) is None:
             return
         if ticket.response_bytes:

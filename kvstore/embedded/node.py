@@ -275,7 +275,10 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: it has been replaced by a link to {target}")
 
     def _try_to_own(self) -> bool:
-        """Hold the directory, unless its node is stopping. A program that daemonizes closes the earlier descriptor."""
+        """Become an owner of the directory unless its node is stopping, and return whether this user is one.
+
+        An earlier lock is checked again, because a program that daemonizes closes its descriptors.
+        """
         return any(map(self._is_lock_file, self._owner_fds)) or self._try_to_lock()
 
     def _try_to_lock(self) -> bool:
@@ -445,7 +448,8 @@ class EmbeddedNode:
                 delay_s = self._on_exit(child, last_delay_s=delay_s)
                 start_at = monotonic_clock() + delay_s
             if self._is_released:
-                if child is None or child == exited:  # otherwise stay to reap it, while other users keep it running
+                # While other users keep this user's child running, stay in order to reap it.
+                if child is None or child == exited:
                     return
                 continue
             try:
@@ -454,7 +458,7 @@ class EmbeddedNode:
                     self.release()
                 elif monotonic_clock() >= start_at:
                     is_dead = self._try_to_own() and not self._is_running()
-                    if is_dead and was_dead:  # not at first sight, when the directory may be half deleted
+                    if is_dead and was_dead:  # wait for a second poll, in case the directory is being deleted
                         self._restart()
                     was_dead = is_dead
             except (OSError, OpenError) as error:
@@ -509,7 +513,7 @@ def _is_state_database(path: Path) -> bool:
 
 
 def _find_sockets_directory(earlier_endpoints: str) -> Path:
-    """Return a private directory with a short path: one that the text names, the usual one, or else a new one."""
+    """Return a private directory with a short path: one in `earlier_endpoints`, the usual one, or else a new one."""
     usual = f"{_SOCKETS_PREFIX}{os.geteuid()}"
     earlier = re.findall(rf"unix://({re.escape(usual)}(?:-\w+)?)/", earlier_endpoints)
     for path in map(Path, (*earlier, usual)):

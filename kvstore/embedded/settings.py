@@ -11,7 +11,8 @@ from typing import Any, Final
 Settings = dict[str, str | int]
 
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-_MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))  # old and new ones would conflict
+# Giving one of these settings discards the kept values of all of them, because old and new values could conflict.
+_MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))
 
 
 class OpenError(Exception):

@@ -19,7 +19,7 @@ from kvstore.net.http2.stream import ResponseData
 from kvstore.net.scheduled import scheduled_transport
 from kvstore.system.platform import limit_unsent_bytes
 
-_ANONYMOUS_EVENTS_MAX: Final = 32  # in one slice; each may start a task, and the pool has room for few
+_ANONYMOUS_EVENTS_MAX: Final = 32  # per slice; each event may start a task, and the anonymous pool is small
 _UNCOUNTED_BYTES: Final = 4 << 10  # the fixed charge for a connection covers this much, such as one small call
 _PIECE_BYTES: Final = 128 << 10  # about this much waits in the socket's write buffer, and as much again in the kernel
 _PIECES_PER_FLUSH: Final = 8

@@ -35,7 +35,10 @@ logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 4096  # Linux's default maximum
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
-"""Long, because a client that opens thousands at once is slow. One whose place is needed is evicted sooner."""
+"""Long, because a client that opens thousands of connections at once is slow to finish each handshake.
+
+A connection is evicted sooner if a new one needs its place.
+"""
 _STARTING_MAX: Final = 16  # connections of one host that compete to begin a handshake; more would only delay each other
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
@@ -46,7 +49,8 @@ _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later.
 
-It also lets a crowd in no faster than the node sets connections up. With large batches, all would be served late.
+A small batch also admits connections no faster than the node can set them up. With large batches, every connection of a
+burst would be served late.
 """
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _EVICTABLE_AFTER_IDLE_S: Final = 0.1
@@ -289,7 +293,10 @@ class Listener:
         account.hold(CONNECTION_BYTES + (0 if tls is None else _TLS_BYTES))
 
     async def _wait_for_room_in_pool(self) -> None:
-        """Wait until connections have logged in, or have had their chance to. Leave an eighth for their input."""
+        """Wait until an eighth of the anonymous pool's memory is free, as room for the connections' input.
+
+        Meanwhile, evict connections that have not logged in within `_LOGIN_GRACE_S`.
+        """
         while self._pool.held_bytes > self._pool.memory_max * 7 / 8:
             oldest = self._by_account[self._pool.pick_victim()]
             if oldest.account.waiting or asyncio.get_running_loop().time() < oldest.grace_from + _LOGIN_GRACE_S:
@@ -324,7 +331,10 @@ class Listener:
         return True
 
     def _connection_of_hoarder(self, *, for_host: str) -> dict[_Connection, float]:
-        """Return a busy connection of the caller that has most of them, unless the new one is clearly its own too."""
+        """Return a connection to evict, with its accept time, if one caller holds over half of the connection limit.
+
+        The result is empty if that caller is `for_host`, the host of the new connection.
+        """
         callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
         caller = max(callers, key=lambda group: group.connections)
         if 2 * caller.connections <= self._limit or (caller.kind != "user" and caller.name == for_host):
@@ -364,7 +374,7 @@ class Listener:
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.wait_for_client()
-            connection.grace_from = math.inf  # no deadline runs while it is the node that is late
+            connection.grace_from = math.inf  # the grace period does not run while the client waits for this node
             await self._wait_to_start(connection.account)
             connection.grace_from = asyncio.get_running_loop().time()
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):

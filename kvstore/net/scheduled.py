@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 _READ_BYTES_MAX: Final = 256 << 10
 _READ_BYTES_MIN: Final = 16 << 10
 _LARGE_UPLOAD_BYTES: Final = 64 << 10
-_UPLOAD_COPIES: Final = 2  # the second leaves room for parsing it
+_UPLOAD_COPIES: Final = 2  # an upload reserves twice its size, to leave room for parsing it
 
 
 class _ReadBuffer(threading.local):
@@ -46,10 +46,11 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._peername = peername
         self._protocol = protocol
         self._steps: deque[tuple[Callable[[], object], int]] = deque()  # with the bytes that each holds
-        self._is_waiting = False  # for `_steps` to be run, and meanwhile not reading
+        self._is_waiting = False  # whether `_steps` wait for their turn; the socket is not read meanwhile
         self._is_paused = False  # by the layer above
         self._memory_wait: asyncio.Task[None] | None = None
-        self._awaitable_bytes = account.scheduler.gauge.usable_bytes // 2  # more may never be free at once
+        # The most memory to wait for. A larger amount may never be free at once.
+        self._awaitable_bytes = account.scheduler.gauge.usable_bytes // 2
 
     def defer(self, step: Callable[[], object]) -> None:
         """Call `step` in a later slice, before any further input. A parser uses this when its slice is over."""
@@ -72,13 +73,13 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
             if account.can_reserve_upload(size - account.reserved_bytes):
                 self._reserve(size)
             else:
-                self._reserve(0)  # or connections could wait for each other's reservations
+                self._reserve(0)  # release first, or connections could wait for each other's reservations
                 self._wait_for_memory(
                     lambda: account.can_reserve_upload(min(size, self._awaitable_bytes)), reserve_bytes=size
                 )
 
     def can_expect(self, missing_bytes: int) -> bool:
-        """Return whether there is memory for that much, or it is worth waiting for."""
+        """Return whether the memory for `missing_bytes` more of an upload is available, or small enough to wait for."""
         size = _UPLOAD_COPIES * missing_bytes
         reserved_bytes = self.account.reserved_bytes
         return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.can_reserve_upload(
@@ -120,7 +121,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._continue()
 
     def _take_input(self, step: Callable[[], object]) -> None:
-        """Call `step`. If the node is full, take no more input until the connection has freed what this has added."""
+        """Call `step`. If the node is then full, stop reading until it has room or the step's memory is freed."""
         account = self.account
         before = account.held_bytes - account.unsent_bytes
 
@@ -151,9 +152,9 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._protocol.connection_made(self)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Return the space for one read, which is small if the node could not hold one of each connection."""
+        """Return the buffer for one read. Under memory pressure, it shrinks to a connection's share of what is free."""
         account = self.account
-        if account.is_anonymous:  # TLS does not look at the clock, and tiny records are slow to decrypt
+        if account.is_anonymous:  # TLS decrypts a whole read without pausing, and tiny records are slow
             return _read_buffer.view[:_READ_BYTES_MIN]
         if account.scheduler.is_under_pressure and not account.is_exempt:
             root = account.scheduler.root
@@ -184,7 +185,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._protocol.data_received(data)  # the protocol may have been replaced since `data` arrived
 
     def eof_received(self) -> bool | None:
-        """Pass the end of the input on. The socket is not read while steps are waiting, so it follows them."""
+        """Pass the end of the input on. It cannot overtake queued steps: the socket is not read while they wait."""
         return self._protocol.eof_received()
 
     def pause_writing(self) -> None:

@@ -49,7 +49,8 @@ class Acceptor:
     def on_prepare(self, sender: AcceptorId, message: Prepare, *, decided_end: Slot) -> bool:
         """Run phase 1b: promise the ballot and report one page of votes. Return False if no promise is made."""
         if message.ballot < self.promised:
-            # If the promise is to this node, its Prepare waits for the disk. An earlier Nack would start a duel.
+            # If this node promised its own ballot, its Prepare is still waiting for the disk. A Nack that overtook that
+            # Prepare would make the sender campaign again, and start a duel.
             self._outbox.send_when_durable(sender, Nack(self.promised))
             return False
         self._promise(message.ballot)

@@ -27,7 +27,7 @@ class CatchUpScheduler:
         self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._page_start: Slot | None = None  # of the request in flight
-        self._asked_at: dict[AcceptorId, float] = {}  # the peers that were asked for that page, and when first
+        self._asked_at: dict[AcceptorId, float] = {}  # when each peer was first asked for that page
         self._round_trip_s = 0.0  # of the last page
         self.window = Window(config, bytes_max=config.page_bytes_max)
         self._empty_responses = 0
@@ -103,7 +103,7 @@ class CatchUpScheduler:
         self.window = Window(self._config, bytes_max=self._config.page_bytes_max)
 
     def _rotate_source(self, peers: tuple[AcceptorId, ...]) -> None:
-        self._reset_window()  # another peer has another link
+        self._reset_window()  # the window was measured on the link to the previous peer
         if self._source in peers:
             self._source = peers[(peers.index(self._source) + 1) % len(peers)]
         else:

@@ -450,7 +450,7 @@ class Paxos:
         """Keep waiting for `peer`, because a large message to or from it is on its way."""
         election = self._election
         election.detector.heard_from(peer, self._now)
-        # Without a leader, the message is a promise, or the first Accept of the candidate that got one.
+        # Without a leader, the large message is a Promise, or the first Accept of a candidate with our promise.
         is_electing = self._proposer.role is Role.CANDIDATE or peer == self._acceptor.promised.acceptor_id
         if election.leader == peer:
             election.follow(election.ballot, self._now)
@@ -460,7 +460,7 @@ class Paxos:
     def _on_election_timeout(self) -> None:
         self._election.set_leader(None, self._election.ballot)  # even a node that cannot campaign gives up on it
         if self._acceptor.promised > self._barrier.durable_promise:
-            # A further ballot would only wait for the same disk.
+            # This node's promise is not durable yet. A new campaign would only wait for the same disk.
             self._election.restart_timer(Delay.CAMPAIGN, self._now)
             return
         was_candidate = self._proposer.role is Role.CANDIDATE

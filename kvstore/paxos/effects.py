@@ -165,7 +165,7 @@ class ClusterProgress:
         return [member for member, report in self.reports.items() if report.sent_at > since]
 
     def is_silent(self, member: AcceptorId, now: float) -> bool:
-        """Return whether `member` has stopped answering, or has had an election timeout to begin."""
+        """Return whether `member` has stopped answering, or has not answered in the leader's first election timeout."""
         return member not in self.alive and (
             member in self.reports or now - self.leader_since >= self.election_timeout_s
         )

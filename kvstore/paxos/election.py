@@ -44,7 +44,7 @@ class FailureDetector:
         return now < self._silent_at.get(peer, -inf)
 
     def alive(self, now: float) -> list[AcceptorId]:
-        """Return all peers that have."""
+        """Return all peers that have given a recent sign of life."""
         return [peer for peer, silent_at in self._silent_at.items() if now < silent_at]
 
 
@@ -106,7 +106,7 @@ class Election:
     def _draw_s(self, delay: Delay) -> float:
         lowest, highest, unit = delay.value
         factor: float = self._rng.uniform(lowest, highest)
-        if unit is Unit.ADAPTIVE_TIMEOUT:  # an election is under way, so the others have had their head start
+        if unit is Unit.ADAPTIVE_TIMEOUT:  # no `campaign_delay_s`: an election is already under way
             return factor * self._timeouts.election_timeout_s
         unit_s = self._config.heartbeat_s if unit is Unit.HEARTBEAT else self._config.election_timeout_s
         return factor * unit_s + self._config.campaign_delay_s

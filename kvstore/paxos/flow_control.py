@@ -44,8 +44,8 @@ class Window:
 
 class _Mark(NamedTuple):
     heartbeat_number: int
-    sent_bytes: int  # in all Accepts before that heartbeat
-    ahead_bytes: int  # the part of them that was not known to be delivered then
+    sent_bytes: int  # the total size of the Accepts sent before that heartbeat
+    ahead_bytes: int  # how many of those bytes were not yet known to be delivered
 
 
 class AcceptFlow:

@@ -210,7 +210,7 @@ class LeaderState:
                 if reply.heartbeat_number <= proposal.sent_after[member]:
                     continue  # the Accept may still be on its way
                 if reply.is_syncing:
-                    continue  # so may the vote
+                    continue  # the vote may still be waiting for the member's disk
                 proposal.resend_at.setdefault(member, now + _VOTE_WAIT_HEARTBEATS * self._config.heartbeat_s)
                 if now < proposal.resend_at[member]:
                     continue

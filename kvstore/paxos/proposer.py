@@ -309,7 +309,7 @@ class Proposer:
         return deadline if self.phase_one is None else min(deadline, self.phase_one.resend_at)
 
     def flush(self, context: bytes, now: float) -> None:
-        """Do what all inputs since the last effects can share: release confirmed reads, and send a heartbeat if due."""
+        """Release confirmed reads, and send a heartbeat if due. One call serves all inputs since the last effects."""
         leader_state = self.leader_state
         if leader_state is None:
             return
@@ -380,7 +380,7 @@ class Proposer:
             read_id, decided_end=decided_end, latest_heartbeat=leader_state.heartbeat_number, voucher=voucher
         )
         if asker is not None and leader_state.announced_end < decided_end:
-            leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it knows of these
+            leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it learns `decided_end`
         return read_id
 
     # Leadership transfer (Raft thesis, §3.10)

@@ -56,14 +56,15 @@ class PendingReads:
         # The voters of a retired configuration are not asked to confirm the read, yet they may have chosen values
         # under another leader before the read arrived. The read index must therefore cover all their slots.
         index_min = max(self._phase_one.recovered_end, self._configurations.effective_from(decided_end))
-        confirmed: dict[AcceptorId, float] = {}  # the latest heartbeat, for the reads of each voucher
+        confirmed: dict[AcceptorId, float] = {}  # by voucher: the latest heartbeat that a quorum has answered
         ready = []
         still_waiting = []
         for read in self.waiting:
             if read.voucher not in confirmed:
                 confirmed[read.voucher] = self._latest_confirmed(acked, read.voucher, decided_end)
             is_confirmed = read.heartbeat_number <= confirmed[read.voucher]
-            # The index may include shared votes. Those slots may change the voters too, or never be filled.
+            # The index may cover undecided slots whose votes the leader has shared. Wait until they are decided,
+            # because they may change the voters, or never be filled.
             is_decided = read.index <= decided_end
             if is_confirmed and is_decided:
                 ready.append(ReadReady(read.read_id, max(read.index, index_min)))

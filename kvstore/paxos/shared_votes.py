@@ -55,7 +55,10 @@ def _awaited_ends(leader: LeaderState, own: Accepted) -> dict[AcceptorId, Slot]:
 
 
 def _start_of_own_votes(leader: LeaderState, *, before: Slot) -> Slot:
-    """Return the lowest slot such that all from it up to `before` are in flight and have the leader's durable vote."""
+    """Return the start of the consecutive slots just below `before` that are in flight and have the leader's vote.
+
+    The leader's vote counts only once it is durable.
+    """
     start = before
     while True:
         earlier = leader.in_flight.get(Slot(start - 1))

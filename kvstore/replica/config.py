@@ -91,5 +91,5 @@ class ReplicaConfig:
 
     @property
     def first_message_id(self) -> int:
-        """Where the ids of requests to the leader start, so that a reply to an earlier process answers none of them."""
+        """The first id for requests to the leader. It rises with each start, so old replies match no new request."""
         return (self.incarnation << 32) + 1

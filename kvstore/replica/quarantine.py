@@ -59,7 +59,7 @@ class Quarantine:
         self._router.redirect_writes()
 
     def take_responses(self) -> list[ClientResponse]:
-        """Return none, not even of the slots that were applied just before the corruption was found."""
+        """Return no responses, not even for slots that were applied just before the corruption was found."""
         return []
 
     # For `Applier`

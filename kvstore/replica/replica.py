@@ -272,7 +272,7 @@ class Replica:
                 self._paxos.receive(sender, message, now)
             case Heartbeat():
                 if -inf < self._check_health_at < now - self._paxos.config.election_timeout_s:
-                    self.check_health(now)  # or the reply would report the health from before a pause
+                    self.check_health(now)  # after a pause of this process, the reply must not report stale health
                 self._paxos.receive(sender, message, now)
                 self.health.on_heartbeat(message)
             case Accept() | Decided():
@@ -366,7 +366,7 @@ class Replica:
         self._corruption_check.reload_alarms()
 
     def commit_state(self) -> None:
-        """Commit the applied slots, with those of their records that the log has not synced. Illegal in a slot."""
+        """Commit the applied slots, and their log records that are not synced yet. Call this only between slots."""
         new_slots = range(self.store.sqlite_committed_end, self.store.applied_end)
         self.store.commit_to_sqlite(self.log_queue.find_unlogged(new_slots))
 

@@ -81,7 +81,8 @@ async def join_cluster(
         else:
             await resources.enter_async_context(_checking_cluster(startup, log.cluster_info, supervisor))
         cluster = log.cluster_info
-        if config.needs_data and cluster is None and not store.applied_end:  # only the files of an unfinished join
+        # A directory that holds only the files of an unfinished join counts as empty.
+        if config.needs_data and cluster is None and not store.applied_end:
             raise refusal_to_start_empty(config)
 
         bootstrap = _create_bootstrap(config, storage)
@@ -118,7 +119,7 @@ async def join_cluster(
 
 @asynccontextmanager
 async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: Supervisor) -> AsyncIterator[None]:
-    """Compare the flags with the cluster, and leave that to the background if some node is slow to answer.
+    """Compare the flags with the cluster, continuing in the background if some node is slow to answer.
 
     A sole member waits, because it may be an old copy that would found a second cluster.
     """
@@ -135,7 +136,7 @@ async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: 
 
 
 def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstrap:
-    """Create what founds a cluster. A member needs it too, to answer the founders that have yet to finish."""
+    """Create the bootstrap's state machine. A member needs it too, to answer peers that are still bootstrapping."""
     cluster = storage.log.cluster_info
     listed = {node_id: str(address) for node_id, address in config.peers.items()}
     return ClusterBootstrap(

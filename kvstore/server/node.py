@@ -511,7 +511,7 @@ class Node(ClientRequests):
         self._wake_loop()
 
     def _set_timer(self) -> None:
-        """Wake the loop at `_deadline`. Postponing that costs nothing, because a timer that is early sets the next."""
+        """Wake the loop at `_deadline`. Postponing it needs no new call: a timer that fires early sets itself again."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer_deadline = self._deadline
@@ -533,7 +533,11 @@ class Node(ClientRequests):
                 self.quarantine(error)
 
     def _notify_progress(self) -> None:
-        """Notify only on the leader. A follower may be unable to forward, and the leader may not need its slow link."""
+        """Notify `progress_listeners`, but only on the leader.
+
+        A follower's progress says little about its requests: it may be unable to forward them, and the leader may
+        decide without that follower's slow link.
+        """
         if self.replica.leader == self._acceptor_id:
             self.progress_listeners.notify()
 

@@ -135,7 +135,7 @@ def _split(text: str) -> list[str]:
 def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Address | None) -> dict[NodeId, Address]:
     """Decide whether a list without ids, which `listed` numbers from 1, has all nodes or only the others."""
     if own is None:
-        # Clusters have an odd size, so an even number of addresses is more likely the others. So is a single one.
+        # Clusters usually have an odd size. A list of even length, or of one address, probably omits this node.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
             return listed
         remedies = [_remedy_with_this_node(_number_others(listed.values(), node_id), node_id)]

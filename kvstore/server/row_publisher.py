@@ -22,7 +22,7 @@ VALID_S: Final = 0.5
 """How long users go on reading after the node has last shown that it works."""
 
 _INTERVAL_S: Final = 0.1
-_INTERVALS_PER_CHECKPOINT: Final = 20  # while writes keep coming; one a second would cost lone puts 5 %
+_INTERVALS_PER_CHECKPOINT: Final = 20  # while writes keep coming; a checkpoint per second would slow lone puts by 5 %
 _KEYS_PER_STEP: Final = 256
 
 

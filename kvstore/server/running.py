@@ -35,7 +35,8 @@ from kvstore.system.versions import LATEST_CLUSTER_VERSION
 _SHED_MAX_S: Final = 8.0  # by default, Docker kills a process 10 s after asking it to stop
 _CLIENT_GRACE_S: Final = 1.5
 _COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
-_EXPIRY_TIMEOUT_S: Final = 3.0  # further leases expire while the node serves, so that live holders can renew theirs
+# How long a starting node waits for overdue leases to end. It then serves anyway, so that live holders can renew.
+_EXPIRY_TIMEOUT_S: Final = 3.0
 _START_POLL_S: Final = 0.005
 
 
@@ -120,7 +121,8 @@ async def run_node(
             transport.connect(events, membership.cluster.cluster_id, node.configuration())
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, methods, serving, divergence)
-            if supervisor.is_state_trusted:  # otherwise the clients that wait to be sent away could not be served
+            # Clients are still served while they are being shed, which needs a trusted state.
+            if supervisor.is_state_trusted:
                 await frontend.shed_clients(within_s=_SHED_MAX_S)
             await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))  # the last requests still need the loop
         finally:
@@ -159,7 +161,7 @@ def _inform_write_window(window: WriteWindow, node: Node) -> None:
 
 
 async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport: PeerTransport) -> None:
-    """Wait for what must precede the first client call. A leader is not among that: calls can wait for one."""
+    """Wait until the node may accept client calls. Do not wait for a leader: the calls can do that themselves."""
     node = running.node
     serving = running.serving
 

@@ -45,7 +45,7 @@ class Server:
 
     Args:
         message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
-        disk_space: That of the previous `Server` of this node, which remembers whether the disk was full.
+        disk_space: The `DiskSpace` of this node's previous `Server`. It remembers whether the disk was full.
         owns_process: Nothing else runs in this process, so that its growth counts against the limit for clients.
         rng: Decides the node's random delays. Tests pass a seeded one.
 

@@ -87,7 +87,7 @@ class Serving:
         configuration = node.configuration()
         facts = NodeFacts(
             self._start_step,
-            # The health has these two as well, but only from its next periodic check.
+            # `node.health` also reports corruption and leaving, but only after its next periodic check.
             is_corrupt=node.corruption is not None,
             is_leaving=status.acceptor_id in configuration.leaving,
             divergence=divergence.describe() if divergence.is_in_doubt(configuration) else None,

@@ -182,7 +182,7 @@ class Startup:
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
             reason += _describe_access_errors(self._connector.connection_errors) + advice
-            # Not --auto-join, with which a member that was started on the wrong directory would replace itself.
+            # Suggest --join, not --auto-join, with which a member started on the wrong directory would replace itself.
             member = bootstrap.smaller_cluster_address if is_kv_server else None
             self._report(reason, level, Remedy("To join that cluster", {"join": member}) if member else None)
 
@@ -264,7 +264,8 @@ class Startup:
             )
         config = self._config
         size = len(cluster.configuration.members)
-        # A sole member decides every change itself, and needs no quorum that would tell it of a later one.
+        # A sole member decides every membership change itself, so a later epoch proves that its directory is an old
+        # copy. It needs no quorum, so no peer would stop it later.
         epochs = [reply.configuration.epoch for reply in replies if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
         if size == 1 and has_missed_changes:
@@ -276,14 +277,17 @@ class Startup:
             self._check_longer_peer_list(cluster)
 
     def _check_longer_peer_list(self, cluster: ClusterInfo) -> None:
-        """Refuse a list that would make an unreplicated node pass for one of several. Any other is merely outdated."""
+        """Raise `ClusterMismatch` if `--peers` would make a cluster of one node look replicated.
+
+        Any other list that is too long is merely outdated, and causes a warning.
+        """
         config = self._config
         configuration = cluster.configuration
         size = len(configuration.members)
         problem = f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}"
         past_and_present = {*cluster.peers, *map(node_id_of, (*configuration.members, *configuration.removed))}
-        # `kv-admin force-new-cluster` draws the id at random, and its node is meant to keep the old list. So is one
-        # with etcd's flags, as in etcd. Only an embedded node is not, because nobody reads the warning in its log.
+        # A node may keep its old list after `kv-admin force-new-cluster`, which draws the cluster id at random, or if
+        # it uses etcd's flags, as in etcd. An embedded node may not, because nobody would read the warning in its log.
         was_forced = cluster.cluster_id != derive_cluster_id(cluster.storage_ids)
         may_keep_list = (was_forced or bool(config.name)) and not config.embedded_socket
         if size > 1 or may_keep_list or config.peers.keys() <= past_and_present:
@@ -390,7 +394,9 @@ class Startup:
 
     async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
         """Return those of the `--join` endpoints that are peer addresses of members, which serve just as well."""
-        connector = Connector(self._connector.tls)  # its errors would only confuse those who gave client ports
+        # A separate connector keeps these errors out of the report, where they would confuse an operator who gave
+        # client ports.
+        connector = Connector(self._connector.tls)
         replies = await _describe_cluster(connector, list(map(str, endpoints)))
         if len(clusters := {reply.cluster_id.hex() for reply in replies.values()}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")

@@ -36,7 +36,7 @@ class Storage:
     Attributes:
         log: The acceptor log, which has been verified.
         store: The state.
-        connection: The one that `store` was opened with. A snapshot replaces it.
+        connection: The SQLite connection that `store` was opened with. A snapshot replaces it.
         is_verified: Whether the state was closed cleanly, or has been checked for corruption since.
     """
 

@@ -277,7 +277,7 @@ class Executor:
         return True
 
     def _end_leases_without_keys(self) -> Resumable[None]:
-        """End the leases that have lost their last key, if they were granted so.
+        """End the leases that were granted with `ends_with_keys` and have lost their last key.
 
         This follows the whole command, because a transaction may move a lease from one key to another.
         """

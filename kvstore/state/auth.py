@@ -138,7 +138,7 @@ class Auth:
         self._reset_caches()
 
     def _reset_caches(self) -> None:
-        """Derive these from the users and roles, which change only in `apply`. Nothing else may be remembered."""
+        """Reset the caches. They may depend only on the users and roles, which change only in `apply`."""
         self._owners = {principal: user for user in self.users.values() for principal in (user.id, user.password_id)}
         self._permissions: dict[int, Permissions] = {}
 
@@ -195,7 +195,7 @@ class Auth:
         if permissions.is_root:
             return
         permitted = permissions.readable if read else permissions.writable
-        # One key vouches for its whole permitted interval, or attaching n keys to a lease would take n² checks.
+        # Check one key per permitted interval. Otherwise attaching n keys to a lease would take n² checks.
         start: bytes | None = b""
         while start is not None:
             keys = self._keyspace.index.lease_page(lease_id, start, 1)

@@ -19,8 +19,8 @@ class Footprint:
 
     Attributes:
         parts: The comparisons and operations that need a permission, as `permissions.flatten_txn` lists them.
-        leases: Those that it attaches keys to.
-        is_read_only: Whether no branch can write, so that it can bypass the log.
+        leases: The ids of the leases that the transaction attaches keys to.
+        is_read_only: Whether no branch can write, so that the transaction can bypass the log.
         is_serializable: Whether it has ranges, and all of them allow stale state. Unlike in etcd, a transaction with
             only comparisons is linearizable, because the client did not opt out.
         read_keys: The keys whose values it may read. None if only a dry run can tell its cost, because it has a range
@@ -32,7 +32,7 @@ class Footprint:
         self.parts: list[Any] = []
         self.leases: set[int] = set()
         self.is_read_only = True
-        self._allows_stale: list[bool] = []  # for each range
+        self._allows_stale: list[bool] = []  # for each range, whether it is serializable
         self._keys: list[bytes] = []
         self._reads = 0
         self._is_simple = True

@@ -30,7 +30,10 @@ TICK_MS: Final = 400
 PAGE_LEASES: Final = 512
 """The leases that one step of listing them handles."""
 PAGE_UNITS: Final = 16
-"""What such a step costs. This stands for its memory, about 64 bytes per lease, with the response."""
+"""The work units charged for listing `PAGE_LEASES` leases.
+
+The charge stands for memory: about 64 bytes per lease, including the response.
+"""
 
 _TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
@@ -46,8 +49,9 @@ class LeaseClock:
     The interval counts only if it began after all batches in earlier slots were proposed. The counted intervals then
     follow each other without overlap, so between two batches the clock gains at most the time between their proposals.
 
-    The proposer vouches for that below the slot `Origin.decided_end`, and it holds for the batches of its own
-    ballot. Any other batch may come from a rival leader that was active at the same time, so it voids the interval.
+    That condition holds for the batches below the slot `Origin.decided_end`, as the proposer attests, and for those of
+    the proposer's own ballot. Any other batch may come from a rival leader that was active at the same time, so it
+    voids the interval.
 
     Attributes:
         round: With `acceptor_id`, the ballot in which the latest batch was first proposed.
@@ -98,7 +102,10 @@ def lifetime_ms(ttl_s: int) -> int:
 
 
 def _tick_ms(left_ms: int) -> int:
-    """Return the longest pause between batches that a lease allows. A crash of all nodes loses that much time."""
+    """Return the longest pause between batches while a lease has `left_ms` to live.
+
+    If all nodes crash, the lease clock loses up to that much time.
+    """
     return min(max(TICK_MS, left_ms // 100), _TICK_MAX_MS)
 
 
@@ -247,7 +254,7 @@ class LeaseTable(Leases):
         return Lease(lease_id, ttl_s)
 
     def renew(self, lease_ids: Iterable[int]) -> Resumable[None]:
-        """Restart those of the leases that exist, even if they are overdue."""
+        """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored."""
         for lease_id in lease_ids:
             if (found := self._find(lease_id)) is not None:
                 self._hash.add_event("lease renewed", lease_id, self._start(lease_id, found.signed_ttl_s).expires_at_ms)

@@ -73,7 +73,7 @@ class StoreReader:
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
-        index.detached_leases.clear()  # of the history from which the index was built
+        index.detached_leases.clear()  # these leases lost their keys in the history, not in a new command
         self.key_index = index
         self.applied_end = progress.applied_end
         self.timeline = Timeline(self._connection, applied_end=progress.applied_end)
@@ -203,7 +203,7 @@ class StoreReader:
     def get_first(
         self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool
     ) -> list[tuple[bytes, int, int, int, int]]:
-        """Read the first of `keys`, none of which is empty, like `get`, until the values exceed `bytes_max` in total.
+        """Read `keys` in order like `get`, and stop once the values exceed `bytes_max`. No key may be empty.
 
         With `as_records`, each value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
         """
@@ -404,6 +404,6 @@ class StoreReader:
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 
     def unlogged_records(self) -> list[tuple[int, bytes]]:
-        """Return the (slot, record) pairs that the commits have carried."""
+        """Return the (slot, log record) pairs that were saved with the state because the log had not synced them."""
         with self._database.translated_errors():
             return load_unlogged(self._connection)

@@ -21,7 +21,10 @@ BYTES_PER_WORK_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
 
 STEP_WORK_MIN: Final = 4
-"""A yield passes through every enclosing generator and costs about a unit itself, so less than this is carried over."""
+"""The least work worth yielding. A smaller amount is carried over to the next yield.
+
+A yield passes through every enclosing generator, and costs about one unit itself.
+"""
 
 WORK_PER_ITERATION: Final = 512
 """Default budget for one event loop iteration: about 5 ms, short enough not to hold up heartbeats."""

@@ -72,10 +72,11 @@ _DROP_SESSION = "DELETE FROM retry_sessions WHERE id = ?"
 
 
 def result_query(retry: Entry) -> Entry:
-    """Return an entry that asks the log for the first result of a retry that is now forbidden, without its data.
+    """Return an entry that fetches the cached result of a retried write whose sender now lacks permission.
 
-    The first attempt may have been permitted, and may still be on its way, so only the log can tell (Exactly once).
-    If it has no result, the query is denied in its place: its command names the empty key, which no role can permit.
+    The first attempt may have been permitted and may still be on its way, so the query must go through the log (Exactly
+    once). The entry carries none of the write's data. If no result is cached, the entry is denied: its command names
+    the empty key, which no role can permit.
     """
     return Entry(session=retry.session, sequence=retry.sequence, delete_range={})
 

@@ -70,7 +70,10 @@ def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
 
 
 def drop_values(entry: Entry) -> None:
-    """Clear the values of a command that is certain to be rejected if there is no room. It still counts afterwards."""
+    """Clear the values of a command that is certain to be rejected if there is no room.
+
+    The command still counts against the quota without its values, so it is still rejected.
+    """
     match entry.WhichOneof("command"):
         case "put":
             entry.put.value = b""

@@ -178,7 +178,7 @@ class StoreMaintainer(StoreReader):
         """Commit the open transaction, if there is one, without waiting for the disk. Illegal in a slot.
 
         Args:
-            unlogged: What this node's log lacks of the slots from `sqlite_committed_end` on.
+            unlogged: The records of the slots from `sqlite_committed_end` on that this node's log has not synced.
         """
         phase = self._phase_after(Event.COMMIT)
         if self.phase is Phase.UNCOMMITTED:

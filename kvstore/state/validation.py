@@ -61,7 +61,11 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
 
 
 def check_command(command: object) -> tuple[bytes, ...] | None:
-    """Check a command other than a transaction. Return the keys whose values it reads, or None for a range of them."""
+    """Check a command other than a transaction.
+
+    Returns:
+        The keys whose values the command reads, or None if it reads a range of keys.
+    """
     if type(command) is PutRequest:
         check_put(command)
         return (command.key,) if command.prev_kv or command.ignore_value else ()

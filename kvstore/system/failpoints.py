@@ -55,7 +55,7 @@ def failpoint(name: str) -> None:
 
 
 def with_failpoints(action: Callable[_P, None], before: str, after: str = "") -> Callable[_P, None]:
-    """Return `action` between failpoints. Unless some are armed by now, that is `action` itself, and costs nothing."""
+    """Wrap `action` in the failpoints `before` and `after`. If no failpoint is armed, return `action` itself."""
 
     def guarded(*args: _P.args, **kwargs: _P.kwargs) -> None:
         failpoint(before)

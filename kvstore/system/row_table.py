@@ -141,7 +141,8 @@ class RowTableReader:
         self._fd = fd
         self.resources = ExitStack()
         self.resources.callback(os.close, fd)
-        # Nothing else uses the offset, so it can tell this descriptor from a later one, even of the same table.
+        # Mark this descriptor with a random file offset, which nothing else uses. The finalizer can then tell it from a
+        # later descriptor with the same number, even one of the same table.
         offset = os.lseek(fd, secrets.randbits(60), os.SEEK_SET)
         weakref.finalize(self, _close_if_own, self.resources, fd, offset).atexit = False
         if not self.is_published():

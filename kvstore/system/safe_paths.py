@@ -97,7 +97,10 @@ def check_own(path: str | Path, status: os.stat_result) -> None:
 
 
 def check_leftovers(directory: Path, names: Iterable[str]) -> None:
-    """Raise `UnsafePath` for a file whose owner cannot write to the directory, and so left it while that was open."""
+    """Raise `UnsafePath` for a file whose owner cannot write to the directory.
+
+    Such a file was left while the directory was open to other users.
+    """
     top = directory.stat()
     for name in names:
         with suppress(FileNotFoundError):

@@ -53,7 +53,7 @@ class TestCluster(Cluster):
     def client_environment(self) -> dict[str, str]:
         """The variables with which `Client()`, `kv-client` and `kv-admin` reach this cluster, as root if it is secured.
 
-        Those that do not apply are empty, so that they override the settings for another cluster.
+        Variables that do not apply are empty, so that they override the settings for another cluster.
         """
         options = self.client_options
         return {

@@ -51,7 +51,7 @@ UPLOAD_PROGRESS_BYTES: Final = 64 << 10
 _ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")  # in a GOAWAY that ends no call (RFC 9113, section 6.8)
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
-_STREAM_ID_BYTES: Final = 100  # and of an entry in `Calls.closed_locally`
+_STREAM_ID_BYTES: Final = 100  # approximate memory of an entry in `Calls.closed_locally`
 
 
 class _PartialHeaders(NamedTuple):

@@ -119,7 +119,8 @@ class ClusterBootstrap:
         self._auto_join = auto_join
         self._peers_flag = peers_flag
         self._differences: dict[str, int] = {}  # each with the number of queries after which it is forgotten
-        self._smaller_cluster: dict[str, str] = {}  # the latest difference that describes one, with a member's address
+        # The latest difference that reports a cluster formed without this node, mapped to the address of a member.
+        self._smaller_cluster: dict[str, str] = {}
         self._finish_if_confirmed()
 
     @property

@@ -103,7 +103,8 @@ class SnapshotFetcher:
         self._offer: asyncio.Future[AcceptorId] | None = None
         self._replica: Replica | None = None  # None while the node is starting
         self._lacks_room = False
-        self._applied_end = self._min_applied_end = 0  # the store's when the download began, and the least that helps
+        # The store's `applied_end` when the download began, and the lowest `applied_end` of a useful snapshot.
+        self._applied_end = self._min_applied_end = 0
         self._writer: SnapshotWriter | None = None
         self._writing: asyncio.Future[None] | None = None
         self._summary: Summary | None = None
@@ -322,7 +323,7 @@ class SnapshotFetcher:
         """Report the lack of room, and watch the local disk instead of downloading again and again."""
         assert self._summary is not None
         room_bytes = self._room_bytes
-        # If the snapshot seems to fit although it did not, wait until there is more room than there was.
+        # If the download ran out of room although the snapshot seems to fit, wait for more room than there is now.
         needed_bytes = self._summary.size_bytes + (room_bytes if room_bytes >= self._summary.size_bytes else 0)
         if self._would_fit_without_state(self._summary.size_bytes):
             raise StateInTheWay(f"a snapshot of {self._summary.size_bytes} bytes does not fit beside it")

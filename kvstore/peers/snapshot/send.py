@@ -36,7 +36,8 @@ RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 _CORRUPT: Final = "this node's data is corrupt"
 _CHUNK_BYTES: Final = 256 << 10
 _GC_POLL_S: Final = 0.05
-_GC_PAUSE_S: Final = 10.0  # after the last chunk was taken; long enough for a peer to reconnect and resume
+# Garbage collection stays paused this long after the last chunk was taken, so that a peer can reconnect and resume.
+_GC_PAUSE_S: Final = 10.0
 _LOG_PIN_S: Final = 30.0  # long enough for a peer to install the snapshot and fetch the slots after it
 
 

@@ -361,7 +361,7 @@ class SnapshotWriter:
     def _write_history(self) -> None:
         connection = self.connection
         connection.execute(f"INSERT OR FAIL INTO main.{_HISTORY} SELECT * FROM frame.{_HISTORY}")  # noqa: S608
-        # The sender has verified the rows, and the decoder the frame.
+        # The sender has verified the rows, and `FrameDecoder` has verified the frame's checksum.
         first, last = connection.execute(f"SELECT min(id), max(id) FROM frame.{_HISTORY}").fetchone()  # noqa: S608
         if first is None or first < self.next_row:
             raise StateCorrupt(f"a frame starts at row {first}, but row {self.next_row} or a later one is next")

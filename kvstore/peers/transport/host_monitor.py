@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 
 from kvstore.paxos.types import AcceptorId
 
-_UNANSWERED_PROBES: Final = 5  # all of them are lost once in ten million times if 2 % are lost in each direction
+# With 2 % packet loss in each direction, a live host misses this many probes once in ten million times.
+_UNANSWERED_PROBES: Final = 5
 # The probes together must outlast a delayed acknowledgement (40 ms on Linux), but leave before the first retransmission
 # timeout (200 ms). After that, TCP sends one segment at a time, at doubling intervals.
 _POLL_INTERVAL_S: Final = 0.025
@@ -48,7 +49,8 @@ def read_traffic(sock: socket.socket) -> Traffic | None:
         return None
     if not received:  # a real count includes the handshake, but sandboxes such as gVisor leave the field empty
         return None
-    # TCP's own timeout (RFC 6298) allows one round trip. A queue that a new transfer is filling doubles with each.
+    # Allow three round trips where TCP (RFC 6298) allows one: while a new transfer fills a queue on the path, the delay
+    # doubles with each round trip.
     return Traffic(sent, received, (3 * round_trip_us + 4 * variation_us) / 1e6)
 
 

@@ -265,7 +265,8 @@ class PeerListener:
         )
         if rejection is not None:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
-            # Lower numbers may come late from a process that has ended. A live one warns of the rollback itself.
+            # A lower incarnation or log sequence may be a late handshake from a process that has ended, so it needs no
+            # warning. A live process whose log was rolled back warns of that itself.
             may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
             logger.log(logging.DEBUG if may_be_late else logging.WARNING, "rejected peer handshake", extra=fields)
             response.MergeFrom(rejection_to_wire(rejection))

@@ -130,7 +130,7 @@ class PeerTransport:
         self._configuration = ClusterConfiguration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
         self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
-        self.peer_releases: dict[int, str] = {}  # likewise the release, by acceptor id
+        self.peer_releases: dict[int, str] = {}  # the release in each peer's latest handshake, by acceptor id
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
         self._listener = PeerListener(
@@ -259,7 +259,10 @@ class PeerTransport:
         return self._listener.bytes_received[peer]
 
     def traffic(self, peer: AcceptorId) -> Traffic | None:
-        """Return the state of the consensus connection to `peer`, counting its messages on the others as received."""
+        """Return the state of the consensus connection to `peer`, or None if it is unknown.
+
+        `Traffic.received` also counts the peer's messages on all other connections.
+        """
         if peer not in self._links:
             return None
         traffic = self._links[peer][Channel.CONSENSUS].traffic()

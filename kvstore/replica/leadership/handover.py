@@ -28,7 +28,7 @@ _PROMPT_TIMEOUTS: Final = 0.75  # a successor's round trip must fit into an elec
 _BACKOFF_MAX: Final = 64
 # Durations in election timeouts, which are multiplied by the backoff.
 _WAIT_TIMEOUTS: Final = 3
-_BACKOFF_RESET_TIMEOUTS: Final = 30  # without a handover
+_BACKOFF_RESET_TIMEOUTS: Final = 30  # the backoff is reset after this long without a handover
 
 
 def campaign_delay_s(priority: int, election_timeout_s: float) -> float:
@@ -111,7 +111,7 @@ class Handover:
             return list(self._fitter_since)
         if now - first_fitter_at < self.wait_timeouts * timeout_s:
             return []
-        # A better voter whose first reply merely came a little later saves a second transfer.
+        # Include voters whose first reply came a little later: choosing the best now saves a second transfer.
         return [voter for voter, since in self._fitter_since.items() if since < first_fitter_at + timeout_s]
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
@@ -148,7 +148,7 @@ def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
 def _is_faster_or_preferred(voter: AcceptorId, progress: ClusterProgress) -> bool:
     """Return whether a voter has a much faster disk than the leader, or a higher priority.
 
-    Its health does not tell: of similar disks near the limit, now one counts as slow and now another.
+    Compare sync times rather than impairments: similar disks near the limit take turns at counting as slow.
     """
     own, other = (MemberState.decode(progress.reports[member].context) for member in (progress.leader, voter))
     return ROUTINE_SYNCS * other.sync_ms < own.sync_ms or other.priority > own.priority

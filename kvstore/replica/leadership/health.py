@@ -22,12 +22,15 @@ from kvstore.paxos.types import AcceptorId
 from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
 ROUTINE_SYNCS: Final = 4
-"""A write may wait for a log sync and a checkpoint's three. On a slow disk, that takes an election timeout."""
+"""Syncs that a write may routinely wait for: one of the log, and three of a checkpoint.
+
+A disk is slow if this many syncs take an election timeout.
+"""
 
 # Durations in election timeouts.
-_SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # of slow syncs in a row, after which the disk is slow
-_LAG_TIMEOUTS: Final = 2  # beyond two round trips to a quorum
-_SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts whose end the node cannot observe
+_SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # the disk counts as slow once consecutive slow syncs add up to this
+_LAG_TIMEOUTS: Final = 2  # how long a follower may take to catch up, in addition to two round trips to a quorum
+_SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts if the node cannot observe its end
 
 
 class Fitness(enum.IntEnum):
@@ -128,7 +131,7 @@ class Health:
         self._slow_syncs_s = 0.0
         self._leader_context = b""  # of the latest leader, which may be this node
         self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
-        # An earlier announced end that this node has yet to reach, and when the wait for it began.
+        # A `decided_end` from an earlier heartbeat that this node has yet to reach, and when it began to wait.
         self._awaited_end = 0
         self._awaited_since = inf
         self._is_lagging = False
@@ -186,7 +189,8 @@ class Health:
             del self._suspected_until[impairment], self._reasons[impairment]
         self.set_impairment(Impairment.LAGGING, None)
         self._measure_lag(now)
-        if self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:  # or else that is the cause
+        # Do not report a lag that another impairment explains.
+        if self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:
             self.set_impairment(Impairment.LAGGING, "it has fallen behind the leader, and is catching up")
         impairments = tuple(sorted(self._reasons))
         publish(paxos, impairments=impairments, sync_ms=self._sync_ms)
@@ -221,7 +225,7 @@ class Health:
         return min(ROUTINE_SYNCS * sync_ms / 1000, _SUSPICION_TIMEOUTS * self._timeout_s)
 
     def _measure_lag(self, now: float) -> None:
-        """Time how long this node takes to reach one of the leader's announcements after another."""
+        """Update `_is_lagging` by timing how long this node takes to reach a `decided_end` from a heartbeat."""
         paxos = self._paxos
         if paxos.decided_end >= self._announced_end or paxos.leader is None or paxos.is_leader:
             self._is_lagging = False
@@ -243,8 +247,8 @@ class Health:
     def _can_be_spared(self, verdict: Verdict) -> bool:
         """Return whether the clients would do better elsewhere.
 
-        Those of a node that cannot serve them need only a leader that works. A node that still can keeps them unless a
-        quorum is healthy, so that trouble that is widespread does not put the whole load on one node.
+        If this node cannot serve every call, its clients should leave as long as the leader works. If it can, they
+        should leave only if a quorum is healthy, so that widespread trouble does not put the whole load on one node.
         """
         if self._paxos.is_leader:
             return False

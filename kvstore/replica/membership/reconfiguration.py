@@ -228,7 +228,7 @@ class Coordinator:
         self._reply = reply
         self._requests: dict[str, _ReceivedRequest] = {}
         self._refusals: dict[str, Refusal] = {}  # so that a duplicate of a refused request cannot succeed
-        self._ballot = ZERO_BALLOT  # to which the requests, the refusals and the next field belong
+        self._ballot = ZERO_BALLOT  # the ballot to which the requests, the refusals and `_earlier_proposals_end` belong
         self._earlier_proposals_end: float = inf  # earlier leaders proposed only below this slot; inf until known
 
     def receive(self, sender: AcceptorId, message: ChangeRequest, now: float) -> None:
@@ -279,7 +279,8 @@ class Coordinator:
 
     def _find_end_of_earlier_proposals(self) -> None:
         if self._paxos.may_reconfigure:
-            # All slots that earlier leaders decided are decided here, and no leader proposes further ahead than this.
+            # This node has decided every slot that earlier leaders decided, and no leader proposes more than
+            # `reconfig_delay_slots` beyond its decided slots.
             end = self._paxos.status().decided_end + self._paxos.config.reconfig_delay_slots
             self._earlier_proposals_end = min(self._earlier_proposals_end, end)
 
@@ -465,7 +466,8 @@ def _check_impairments(
     A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
     cluster depend on one. A cluster that is already short of space may change, since that can be the remedy.
     """
-    # Whether it already does must not depend on whose reply to the latest heartbeat happens to come first.
+    # Judge the current configuration by all reports, so that the order in which the replies to the latest heartbeat
+    # arrive makes no difference.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
     lasting = [m for m, verdict in verdicts.items() if verdict.may_lead and verdict.has_room and m in progress.alive]
     must_last = is_quorum(current, lasting)

@@ -15,7 +15,7 @@ from kvproto.command_pb2 import Origin
 from kvstore.paxos.types import AcceptorId, Configuration
 
 _TOLERANCE_MS: Final = 1000  # within this, a node prefers its own clock, whose reading no network has delayed
-_RESET_MS: Final = 60_000  # a smaller lead of the stamps is waited out
+_RESET_MS: Final = 60_000  # stamps that are less than this far ahead are not reset: the clocks will catch up
 _PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000  # 2026: an earlier reading is from a clock that was never set
 
 
@@ -41,7 +41,8 @@ class ClusterClock:
         self._has_remote_clients = has_remote_clients
         self._wall = wall
         self._monotonic = monotonic
-        self._offsets_ms: dict[AcceptorId, int] = {}  # from the monotonic clock, so that setting ours moves no other
+        # Each peer's time minus the local monotonic time, so that setting the local wall clock changes no offset.
+        self._offsets_ms: dict[AcceptorId, int] = {}
 
     def local_ms(self) -> int:
         """Return the Unix time on this node's own clock."""
@@ -71,7 +72,7 @@ class ClusterClock:
     def since_ms(self, origin: Origin) -> int:
         """Return the time since an earlier process stamped a batch as sole voter, or less if that is uncertain.
 
-        The wall clock may have been set forward, so it decides only if no lease can have a live holder.
+        The wall clock may have been set forward, so it is trusted alone only if no lease can have a live holder.
         """
         uptime_ms = self._monotonic_ms()
         if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:
@@ -85,7 +86,10 @@ class ClusterClock:
         return None if upper_ms is None else time_ms
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
-        """Return the cluster's time and, if known, one that neither this clock nor those of a majority have passed."""
+        """Return the cluster's time, and an upper bound on the local clock and on the clocks of a majority.
+
+        The bound is None while fewer than a majority of the clocks are known.
+        """
         local_ms = self.local_ms()
         monotonic_ms = self._monotonic_ms()
         offsets = self._offsets_ms

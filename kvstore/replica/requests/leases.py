@@ -44,7 +44,7 @@ _GRACE_S: Final = 1.0  # how long no lease expires after such an election
 
 
 def _batch_due_at(lease_count: int, *, has_urgent: bool, previous_at: float) -> float:
-    """Return until when queued renewals wait for more, given when the previous batch of them left."""
+    """Return when to send the queued renewals, given that the previous batch left at `previous_at`."""
     if not lease_count:
         return inf
     if has_urgent or lease_count >= _RENEWALS_MAX:
@@ -245,7 +245,7 @@ class LeaseManager:
             self._queued_count -= len(received[-1].lease_ids)
             renew |= dict.fromkeys(received[-1].lease_ids)
         received += self._take_repeated(renew)
-        self._has_urgent = bool(self._queued)  # what did not fit has waited already
+        self._has_urgent = bool(self._queued)  # renewals that did not fit into this batch must not wait again
         if renew:
             self._renewed_at = now
         expire: list[int] = []

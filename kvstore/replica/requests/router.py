@@ -260,7 +260,7 @@ class Router:
             self._send(leader, ReadIndex(self._reads.start_attempt(sent_at=now), self._paxos.latest_promise))
 
     def _forward(self, *, is_due: bool, now: float) -> None:
-        """Reject what other nodes have forwarded to this one and, if it `is_due`, forward the rest of the queue."""
+        """Reject the forwards from other nodes. Then, if `is_due`, forward the local writes to the leader."""
         queue = self._writes.queue
         if queue.forwarded_count:
             for forwarded in queue.take_received_forwards():

@@ -1,4 +1,4 @@
-"""The proposer's half of the lease clock, which `kvstore.state.leases.LeaseClock` describes."""
+"""Measures the intervals by which a proposer's batches advance the lease clock (`kvstore.state.leases.LeaseClock`)."""
 
 from collections.abc import Callable, Iterable
 from math import inf
@@ -12,18 +12,23 @@ from kvstore.paxos.types import Payload
 from kvstore.state.reader import StoreReader
 
 _LATE_MAX_MS: Final = 600
-"""Until another slot is decided, batches advance the clock by at most a tick and this, all together.
+"""Between two decisions, all proposed batches together advance the lease clock by at most one tick plus this margin.
 
-A longer gap is a stall or an outage, when nobody could renew.
+A longer gap between batches means a stall or an outage, during which no holder could renew its lease.
 
-A holder that renews after a third of the shortest TTL has 1.5 s left at worst, so no single gap costs it the lease.
+A holder that renews after a third of the shortest TTL has at least 1.5 s left, so no single gap ends its lease.
 """
 
 
 class Downtime(NamedTuple):
-    """What a sole voter knows at its start: the slot after its last batch, and how to measure the time since then.
+    """The time for which a sole voter was down.
 
-    That time counts in full. Otherwise the leases of a store that is open only for moments would never end.
+    The downtime advances the lease clock in full. Otherwise leases would never expire in a store that is open only for
+    moments.
+
+    Attributes:
+        batches_end: The slot after the last batch that the voter proposed before it stopped.
+        elapsed_ms: Returns the time since that batch.
     """
 
     batches_end: int
@@ -31,10 +36,12 @@ class Downtime(NamedTuple):
 
 
 class Stopwatch:
-    """Measures the time since the latest batch in the log. Followers run it too, so that it spans an election.
+    """Measures the time since the latest batch in the log.
+
+    Followers run a stopwatch too, so that a new leader's first interval includes the election.
 
     Attributes:
-        started_ms: The local time of the last restart, or -inf if this process has seen no batch.
+        started_ms: The local time at which the stopwatch last restarted, or -inf if this process has seen no batch.
     """
 
     def __init__(self, paxos: Paxos, store: StoreReader, downtime: Downtime | None) -> None:
@@ -42,9 +49,9 @@ class Stopwatch:
         self._store = store
         self.downtime = downtime
         self.started_ms = -inf
-        # The slots below this were proposed before the last restart.
+        # The slots below this one were proposed before the stopwatch last restarted.
         self._decided_end = downtime.batches_end if downtime else 0
-        self._stamped_ms = 0  # since a slot was last decided
+        self._stamped_ms = 0  # the sum of the intervals stamped on batches since a slot was last decided
 
     def elapsed_ms(self, now: float) -> int:
         """Return how far a batch that is proposed now would advance the lease clock."""
@@ -54,23 +61,25 @@ class Stopwatch:
         return int(max(0, min(int(now * 1000) - self.started_ms, elapsed_max_ms)))
 
     def stamp(self, origin: Origin, now: float) -> None:
-        """Record the elapsed time in a batch that is about to be proposed, and restart."""
+        """Record the elapsed time in a batch that is about to be proposed, and restart the stopwatch."""
         origin.elapsed_ms = self.elapsed_ms(now)
         origin.decided_end = self._decided_end
         self._stamped_ms += origin.elapsed_ms
         self._restart(now)
 
     def on_decided(self, decided: Iterable[DecidedValue], now: float) -> None:
-        """Restart if another node proposed a batch among these slots."""
+        """Restart the stopwatch if one of the `decided` slots holds a batch that another node proposed."""
         for item in decided:
             self._stamped_ms = 0
             if self.downtime and item.slot < self.downtime.batches_end:
                 continue  # replayed from this node's own log
             if item.proposal_id is not None or not isinstance(item.value, Payload):
-                # Keep the interval valid even if this node goes on in another ballot.
+                # The slot holds no other node's batch. Moving `_decided_end` past it keeps the measured interval valid
+                # even if this node proposes its next batch in another ballot.
                 if item.slot == self._decided_end:
                     self._decided_end += 1
-            elif self._paxos.leader is not None:  # else the node is replaying its log, which is part of an outage
+            # Without a leader, the node is replaying its log. That time counts as part of the outage.
+            elif self._paxos.leader is not None:
                 self._restart(now)
                 return
 

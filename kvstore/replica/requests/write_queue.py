@@ -16,7 +16,7 @@ from kvstore.state.put_batch import count_requests
 
 # A batch that is still small is taken this long after the previous one. A busy cluster in one region is quicker anyway.
 _BATCH_INTERVAL_S: Final = 0.025
-_BATCHES_PER_ROUND_TRIP: Final = 8  # at most, of such batches: half of the slots that may be in flight
+_BATCHES_PER_ROUND_TRIP: Final = 8  # limit on small batches: half of the slots that may be in flight
 
 
 class Write:
@@ -70,7 +70,7 @@ class WriteQueue:
 
     Attributes:
         request_count: The queued requests, including unwanted ones until they are skipped or purged.
-        forwarded_count: Those of them that followers have forwarded.
+        forwarded_count: How many of the queued requests were forwarded by followers.
     """
 
     def __init__(self, *, requests_max: int, bytes_max: int) -> None:

@@ -44,7 +44,7 @@ class WritePipeline:
             the lowest one without a result.
 
     Attributes:
-        responses: Those that `on_applied` has produced, for the caller to remove and deliver.
+        responses: The responses from `on_applied`, for the caller to remove and deliver.
         pending_count: The number of local requests that have a sequence number but no result yet.
     """
 
@@ -193,7 +193,10 @@ class WritePipeline:
     # Forwarding and resending
 
     def try_queue_forward(self, forward: ReceivedForward) -> bool:
-        """Queue a forward, or return False if it does not fit. The first may have any size, to avoid starvation."""
+        """Queue a forward, or return False if it does not fit.
+
+        While no other forward is queued, any size fits, so that a large forward cannot starve.
+        """
         queued = self.queue.forwarded_count
         if queued and queued + forward.request_count > self._config.pending_requests_max:
             return False
@@ -361,7 +364,8 @@ class Proposals:
 
     def propose_entries(self, entries: Sequence[Entry], now: float) -> ProposedBatch:
         """Like `propose`, but for entries of the leader's own, which go ahead of the queued writes."""
-        proposal = ProposedBatch(CommandBatch(entries=entries), local=[])  # so they are not resent if they are lost
+        # With an empty `local`, the entries are not resent if they are lost.
+        proposal = ProposedBatch(CommandBatch(entries=entries), local=[])
         self.propose(proposal, now)
         return proposal
 

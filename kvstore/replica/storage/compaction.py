@@ -25,8 +25,8 @@ def revision_to_compact(*, compacted: int, expired: int, quiet: HistoryLimit, bu
 
     Args:
         expired: The oldest revision that the retention asks for.
-        quiet: History within this limit is kept even if it has expired. With 0 bytes, none is.
-        budgets: History beyond one of these is discarded even if it has not.
+        quiet: History within this limit is kept even if it has expired. A limit of 0 bytes turns this off.
+        budgets: History beyond one of these limits is discarded even if it has not expired.
     """
 
     def to_fit(limit: HistoryLimit) -> int:
@@ -47,7 +47,10 @@ class CounterSampler:
         self.next_deadline = -inf
 
     def recall(self, now: float, value_before: Callable[[float], int | None]) -> None:
-        """Replace the samples by the counter's past. `value_before` takes an age in seconds, and may not know."""
+        """Replace the samples with past values of the counter.
+
+        `value_before` takes an age in seconds, and returns the counter's value at that age, or None if it is unknown.
+        """
         ages_s = (self._age_s * step / _STEPS for step in range(_STEPS, 0, -1))
         self._samples = deque((now - age_s, value) for age_s in ages_s if (value := value_before(age_s)) is not None)
         self.next_deadline = -inf
@@ -94,13 +97,13 @@ class AutoCompactor:
 
         def revision_before(age_s: float) -> int | None:
             revision = self._store.stamps.revision_at(time_ms - int(age_s * 1000))
-            return None if revision == 1 else revision  # the empty store
+            return None if revision == 1 else revision  # revision 1 is the empty store, which has no history
 
         if self._sampler is not None:
             self._sampler.recall(now, revision_before)
 
     def resume(self, *, paused_s: float) -> None:
-        """Continue under a new leader. The previous one may not have proposed the last revision."""
+        """Continue under a new leader. Repeat the last compaction, which the old leader may not have proposed."""
         self._proposed_revision = 0
         if self._sampler is not None:
             self._sampler.resume(paused_s=paused_s)

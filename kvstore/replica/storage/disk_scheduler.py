@@ -27,12 +27,14 @@ _GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writ
 class GarbageCollectionScheduler:
     """Deletes compacted rows and then vacuums free pages, in steps small enough not to delay clients.
 
-    Nothing is applied during a checkpoint, and what collection adds to one depends on the disk and on how scattered the
-    rows are. It therefore starts with few `ScatteredWrites` per checkpoint, goes on with as many as take
-    `_GC_CHECKPOINT_S`, and after each checkpoint leaves the disk to clients for twice as long as that took.
+    Nothing is applied during a checkpoint. Collection makes checkpoints longer, by an amount that depends on the disk
+    and on how scattered the rows are. It therefore starts with few `ScatteredWrites` per checkpoint, and adapts their
+    number so that a checkpoint takes `_GC_CHECKPOINT_S`. After each checkpoint, it pauses for twice the checkpoint's
+    duration, to leave the disk to clients.
 
-    Writes can outrun that. From `Pressure.KEEP_PACE` on, collection does not pause, and owes two bytes for each byte
-    that is written, however scattered the rows are. The second byte wins back the room that a transfer has used.
+    Writes can outrun that pace. From `Pressure.KEEP_PACE` on, collection does not pause, and must delete two bytes for
+    each byte that is written, however scattered the rows are. The second byte wins back the room that was lost during a
+    backup or a snapshot.
     """
 
     def __init__(self, store: StoreMaintainer, quota: Quota) -> None:
@@ -47,7 +49,7 @@ class GarbageCollectionScheduler:
 
     @property
     def must_wake(self) -> bool:
-        """Whether it is idle although a compaction was applied, or a client's `Defragment` needs a checkpoint."""
+        """Whether collection is idle but has work: a new compaction, or a checkpoint for a client's `Defragment`."""
         is_compacted = self._store.compacted_revision != self._compacted_revision
         return self.next_deadline == inf and (is_compacted or self._writes.is_at_limit)
 
@@ -96,9 +98,9 @@ class GarbageCollectionScheduler:
     def on_checkpointed(self, now: float, *, duration_s: float) -> None:
         """Adapt the pace to a checkpoint that has just ended."""
         if self._writes.count >= _GC_WRITES_MIN and self.next_deadline < inf:
-            factor = _GC_CHECKPOINT_S / max(duration_s, _GC_CHECKPOINT_S / 2)  # at most doubled
+            factor = _GC_CHECKPOINT_S / max(duration_s, _GC_CHECKPOINT_S / 2)  # the factor is at most 2
             self._writes_max = max(self._writes.count * factor, _GC_WRITES_MIN)
-            self._writes.limit = 0  # until the next step, also for the collection that a client has asked for
+            self._writes.limit = 0  # pauses collection until the next step, even if a client has asked for it
             self.next_deadline = now + 2 * duration_s
         self._writes.clear()
 

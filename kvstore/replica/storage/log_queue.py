@@ -63,7 +63,7 @@ class LogQueue:
         self._reads.pop(reader, None)
 
     def find_unlogged(self, new_slots: range) -> Unlogged:
-        """Return what a commit of `new_slots` must carry: the latest record of each, unless that is on disk."""
+        """Return the log records to commit with `new_slots`: each slot's latest record, unless it is synced."""
         records = (*self._syncing_records, *self._records)
         latest = {record.slot: record for record in records if not isinstance(record, PromiseRecord)}
         encoded = [(slot, self._encode_record(record)) for slot, record in latest.items() if slot in new_slots]

@@ -32,13 +32,15 @@ from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import StoreMaintainer
 
 _AMPLE_ROOM_BYTES: Final = 256 << 20  # with this much room, batches carry no limit, which saves time
-_HISTORY_SHARE_MIN: Final = 1 / 64  # of a quota; discarding less would prevent an undo, and free next to nothing
-_SLOWED_BYTES_PER_S: Final = 4 << 20  # about a tenth of what a small machine sends of a snapshot
-_INDEX_RESERVE_SHARE: Final = 1 / 4  # of what the current keys leave of the index's quota; history may take the rest
+# History may always take this share of a quota. Discarding so little would prevent an undo and free almost nothing.
+_HISTORY_SHARE_MIN: Final = 1 / 64
+_SLOWED_BYTES_PER_S: Final = 4 << 20  # about a tenth of the rate at which a small machine sends a snapshot
+# History must leave free this share of the room that the current keys leave under the index's quota.
+_INDEX_RESERVE_SHARE: Final = 1 / 4
 
 
 class Pressure(IntEnum):
-    """How many eighths garbage has taken of the reserve, at whose end writes are refused.
+    """How much of the reserve is taken by garbage, in eighths. Writes are refused once the reserve is full.
 
     Under heavy writing, garbage settles at `KEEP_PACE`. The room from there to `ABORT_TRANSFERS` is for the writes
     during a backup or a snapshot, which pauses garbage collection.
@@ -98,7 +100,9 @@ class Quota:
         return self._store.key_index.history_in_index.kept_bytes(self._store.compacted_revision)
 
     def history_budgets(self) -> list[HistoryLimit]:
-        """Return what history may take: all that the current keys leave of the database, and 3/4 of it in the index.
+        """Return the limits on the history's size in the database and in the key index.
+
+        History may take all the room that the current keys leave in the database, and 3/4 of that room in the index.
 
         There is no limit during NOSPACE. Writes are refused anyway, and the operator may want to undo what caused it.
         """
@@ -170,7 +174,7 @@ class Quota:
             can_yield = min(store.history_bytes(), room_bytes) > self._database_history_min
         else:
             return
-        # Only an operator ends the alarm, so it is not raised while room may come back without one.
+        # Only an operator can end the alarm, so do not raise it while compaction or collection may still free room.
         if config.raises_quota_alarm and not (can_yield or store.has_garbage):
             batch.quota_room.member_id = node_id_of(config.acceptor_id)
 

@@ -49,7 +49,10 @@ BUMP_PENDING_ROW: Final = "revision_bump_pending"
 BUMPED_TO_ROW: Final = "revision_bumped_to"
 """The `meta` row that holds the first revision after a restore."""
 GC_RESUME_ROW: Final = "gc_resume_row"
-"""The `meta` row at which garbage collection goes on. Without it, short runs would never finish a long pass."""
+"""The `meta` row that holds the row id at which garbage collection resumes after a restart.
+
+Without it, a node that runs only briefly each time would never finish a long pass.
+"""
 
 
 class Progress(NamedTuple):

@@ -88,7 +88,7 @@ class GarbageCollector:
         self._pass: _Pass | None = None
         self.paused_by: set[object] = set()
         self.paused_size_bytes_max = 0
-        self._last_paused_at: int | None = None  # `gc_revision` at that time
+        self._last_paused_at: int | None = None  # the value of `gc_revision` at the last call of `pause`
 
     def pause(self, owner: object, *, size_bytes_max: int) -> None:
         """Record a pause, which the caller honours while the database is no larger than `paused_size_bytes_max`."""
@@ -140,7 +140,7 @@ class GarbageCollector:
         size = 0
         revision = 0
         writes = self._writes
-        is_forced = writes.is_at_limit  # a command that must collect does not stop
+        is_forced = writes.is_at_limit  # a step that begins at the limit was forced by a command, and ignores the limit
         for key, header in page:
             # A row that frees nothing counts too, or writes could wait for a scan of the whole table.
             row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key) + lengths.get(header.previous, 0)
@@ -159,7 +159,8 @@ class GarbageCollector:
         rows.delete(garbage)
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
         self._keyspace.index.discard_journal_before(current.next_row)
-        self.resume_row = min(current.next_row, current.first_row_of_revision)  # a later pass has tombstones to delete
+        # Never resume beyond the rows of the pass's own revision: a later pass must delete their tombstones.
+        self.resume_row = min(current.next_row, current.first_row_of_revision)
         if not page or current.next_row >= current.row_id_end:
             self.gc_revision = current.revision
             self.resume_row = 0

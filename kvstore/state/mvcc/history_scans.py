@@ -27,13 +27,13 @@ class ChangeReader:
         self._database = database
         self._keyspace = keyspace
         self._gc = gc
-        self._next_revision = self._next_row = 0  # where the last read ended, and the next one usually starts
+        self._next_revision = self._next_row = 0  # where the last read ended; the next read usually starts there
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of changes, starting at row id `from_row` or, if `from_row` is 0, at `from_revision`.
 
-        Once a limit is reached, the page continues to the end of that revision. A revision is split across pages only
-        if it exceeds a limit by itself. Use `position_after` to continue.
+        A page that reaches `rows_max` or `bytes_max` still includes the rest of its last revision. A revision is split
+        across pages only if it exceeds a limit by itself. `position_after` returns the start of the next page.
 
         Raises:
             Compacted: If garbage collection may have deleted some of the changes.
@@ -63,7 +63,7 @@ class ChangeReader:
         changes: list[Change] = []
         next_row = start
         page_bytes = 0
-        # The last revision of the page, and how much of the page it takes.
+        # The page's last revision, and the rows and bytes of that revision that the page holds so far.
         revision = 0
         revision_rows = 0
         revision_bytes = 0
@@ -95,17 +95,20 @@ class ChangeReader:
         return changes
 
     def position_after(self, last: Change) -> tuple[int, int]:
-        """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
+        """Return the `from_revision` and `from_row` with which `read` continues after the change `last`.
+
+        `from_row` is 0 if the next change starts a new revision.
+        """
         row = last.row + 1
         try:
-            # `_next_row` always starts a revision, so comparing with it can save the lookup.
+            # `_next_row` is always the first row of a revision, so no lookup is needed if `row` equals it.
             is_same_revision = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
         return (last.revision, row) if is_same_revision else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
-        """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
+        """Return the record that `change` replaced, or empty bytes if the key was absent or the record is gone."""
         if change.version == 1 or not change.previous_row:
             return b""
         rows = self._keyspace.rows
@@ -153,10 +156,13 @@ class KvHash:
 
 
 def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
-    """Return [keys, live bytes, history bytes] by what follows `prefix` in the stored keys, up to the next slash.
+    """Measure the space that the keys under `prefix` take, grouped by their text up to the next slash.
 
-    While there are too many such prefixes, all are cut shorter, which bounds the memory and keeps the sums exact.
-    A version that is overwritten during the scan may count as history.
+    If there are more than `_PREFIXES_MAX` groups, the longest names are shortened until enough groups have merged. That
+    bounds the memory and keeps the sums exact. A value that is overwritten during the scan may count as history.
+
+    Returns:
+        [live keys, live bytes, history bytes] for each group, by the prefix that its keys share.
     """
     usage: dict[bytes, list[int]] = {}
     length_max = len(prefix) + _PREFIX_BYTES_MAX

@@ -19,7 +19,7 @@ class HistorySize:
 
     Attributes:
         total_bytes: All that was added, including what has been collected.
-        next_mark_bytes: The total from which on `mark` must be called.
+        next_mark_bytes: `mark` must be called once `total_bytes` reaches this value.
     """
 
     def __init__(self) -> None:

@@ -104,7 +104,8 @@ _COPIES_MATCH = (
     f"max({', '.join(_SQL_FIELDS)}) < '' AND"
     f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
 )
-# A remainder by a prime changes with any single bit, takes three bytes, and can be computed by SQLite too.
+# A stamp's checksum is a remainder modulo a prime: it detects any flipped bit, takes three bytes, and SQLite can
+# compute it too.
 _AUTHOR_FACTOR = 1_000_003
 _STAMP_MODULUS = 8_388_593
 _STAMP_MATCHES = (

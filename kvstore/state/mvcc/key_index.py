@@ -55,7 +55,7 @@ class KeyIndex:
         detached_leases: The leases that have lost a key, in order. It is emptied after each command.
         live_bytes: The size of the live keys' newest rows in the database.
         history_in_database: The size of the rows that are superseded, and of tombstones.
-        history_in_index: The part of `memory_bytes` that deleted keys take. It still counts those created again.
+        history_in_index: The part of `memory_bytes` that deleted keys take. Recreated keys still count.
     """
 
     def __init__(self) -> None:
@@ -253,7 +253,7 @@ class KeyIndex:
             self._change_lease(key, old_lease, lease)
 
     def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
-        """Count the row that `header` supersedes, unless that is a tombstone, and `header`'s own if it is one."""
+        """Add to the history's size the row `old` unless it is a tombstone, and the new row if it is a tombstone."""
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
         revision = int.from_bytes(header[_REVISION])
         if old[_VERSION] != _ZERO:
@@ -265,7 +265,10 @@ class KeyIndex:
     def update_live_key_with_same_lease(
         self, key: bytes, header: bytes, *, revision: int, length: int, old_length: int
     ) -> None:
-        """Like `set`, but faster, for a live key that stays live and keeps its lease. The lengths are the values'."""
+        """Like `set`, but faster, for a live key that stays live and keeps its lease.
+
+        `length` and `old_length` are the sizes in bytes of the new value and the old value.
+        """
         self._shards[hash(key) % _SHARDS][key] = header
         self.live_bytes += length - old_length
         self.history_in_database.add(ROW_OVERHEAD_BYTES + 2 * len(key) + old_length, revision)
@@ -416,7 +419,7 @@ class KeyIndexLoader:
                 value_bytes -= old_length
                 if deleted_or_leased.pop(key, None) or not version:
                     count_history(key, old, header)
-                else:  # the same, inlined: with the calls, a million old versions load in 1.0 s instead of 0.6
+                else:  # `count_history`, inlined: a million old versions load in 0.6 s instead of 1.0
                     history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
                     if history.total_bytes >= history.next_mark_bytes:
                         history.mark(from_bytes(header[_REVISION]))

@@ -277,7 +277,8 @@ class Cluster(ClusterLayout, ABC):
             self._check_running(node_ids)
             if (leader := self._find_leader()) is None:
                 return False
-            # Only the leader of a majority confirms such a read, and the node first applies all that was decided.
+            # A linearizable read shows that the node's leader has a majority, and that the node has applied all decided
+            # slots.
             behind = tuple(i for i in node_ids if not self._serves_linearizable_reads(i))
             return not behind and self._leads_majority(leader)
 
@@ -314,15 +315,15 @@ class Cluster(ClusterLayout, ABC):
     def _leads_majority(self, node_id: int) -> bool: ...
 
     def _changing(self) -> AbstractContextManager[None]:
-        """Surround each change to the nodes."""
+        """Return the context manager within which each change to the nodes is made."""
         self._running_partitions()
         return nullcontext()
 
     def _on_started(self, node_id: int, *, is_joining: bool) -> None:
-        """Act after `restart`, `add` or `replace`."""
+        """Let a subclass act after `restart`, `add` or `replace` has started a node."""
 
     def _check_nodes(self) -> None:
-        """Raise if there is a reason not to go on waiting."""
+        """Let a subclass end a wait early by raising an error, such as a node's fatal one."""
 
     def _describe(self, node_id: int, problem: str | None) -> str:
         """Explain why a wait has failed. `problem` is None if the node has exited."""
@@ -351,7 +352,7 @@ class Cluster(ClusterLayout, ABC):
 
     def _check_running(self, node_ids: Iterable[int]) -> None:
         dead = [i for i in node_ids if not self.is_alive(i)]
-        self._check_nodes()  # afterwards, so that a fatal error is reported as such
+        self._check_nodes()  # after listing the dead nodes, so that a fatal error of one is not missed
         if dead:
             raise ClusterError(self._describe(dead[0], None))
 

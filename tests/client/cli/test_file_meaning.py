@@ -1,8 +1,10 @@
 """Imports and exports, judged by each file's own parser."""
 
 import io
+import itertools
 import json
 import random
+import string
 import subprocess
 from contextlib import suppress
 
@@ -223,6 +225,9 @@ def test_list_item_that_parsers_disagree_on_is_reported(written):
         ("a: &x {k: 1}\nb:\n  <<: *x\n", {"b/k": "2"}, "a: &x {k: 1}\nb:\n  <<: *x\n  k: 2\n"),
         ("a: &x {k: no}\nb:\n  <<: *x\n", {"a/k": "2"}, "a: &x {k: 2}\nb:\n  <<: *x\n  k: no\n"),
         ("{a: 16, b: 0.25, c: 1}", {"a": "1.10", "b": "0.50", "c": "1.5"}, "{a: '1.10', b: 0.50, c: 1.5}"),
+        ("a: >- # why\n  x # text\n", {"a": "z"}, "a: z # why\n"),
+        ("a: # why\n- 1\n", {"a": "[]"}, "a: [] # why\n"),
+        ("{a: 2026-01-01}", {"a": "2026-02-30"}, "{a: '2026-02-30'}"),
         ("# nothing yet", {"a": "1"}, "# nothing yet\na: 1\n"),
     ],
 )
@@ -231,7 +236,7 @@ def test_export_keeps_the_rest_of_the_text(text, changes, expected):
 
 
 @pytest.mark.parametrize(
-    ("changes", "reason"), [({"b/k": None}, "'b/k'"), ({"a/new": "1"}, "'b/new'"), ({"a/k": None}, r"\*x")]
+    ("changes", "reason"), [({"b/k": None}, "'b/k'"), ({"a/new": "1"}, "'b/new'"), ({"a/k": None}, "alias")]
 )
 def test_change_that_an_anchor_prevents_is_refused(changes, reason):
     with pytest.raises(FormatError, match=reason):
@@ -244,6 +249,35 @@ def test_value_in_another_spelling_keeps_its_type_and_is_reported():
     assert yaml.safe_load(result.data) == {"a": [1, 2], "b": False, "c": {"d": 1}}
     assert result.respelled_keys == [b"a", b"b", b"c"]
     assert write_tree(values, "yaml", b"", result.data) == result.data
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(4), 3)), ids=str)
+def test_list_items_keep_their_types_when_they_move_and_change(order):
+    text = """
+    mappings: [{id: a, v: 0644, 80: yes}, {id: b, v: '0644'}, {id: c, v: 2026-01-01}, {id: d, v: 22:22}]
+    scalars: [no, 'on', 0644, 2026-01-01]
+    """
+
+    def rearrange(items):
+        moved = [items[position] for position in order]
+        return [item | {"new": 1} if isinstance(item, dict) else item for item in moved]
+
+    changes = {name: json.dumps(rearrange(json.loads(value))) for name, value in read(text, "yaml").items()}
+    expected = {name: rearrange(items) for name, items in yaml.safe_load(text).items()}
+    assert yaml.safe_load(export(text, changes)) == expected
+
+
+@pytest.mark.parametrize(
+    ("file_format", "template"),
+    [("yaml", "a: %s"), ("json", '{"a": %s}'), ("toml", "a = %s"), ("env", "A=%s"), ("env", "A=${B%s}")],
+)
+def test_messages_do_not_quote_a_password(file_format, template):
+    for sign in string.punctuation.replace("_", ""):
+        try:
+            messages = formats.read_layer((template % f"{sign}hunter2").encode(), file_format, b"").warnings
+        except FormatError as error:
+            messages = error.args
+        assert "hunter2" not in str(messages)
 
 
 def test_env_file_is_expanded_as_by_python_dotenv():

@@ -13,6 +13,7 @@ from kvclient.cli.formats.tree import Array, Document, Entry, Node, Pair, Place,
 from kvclient.cli.formats.yaml_syntax import to_yaml
 
 _LINE_END: Final = re.compile(r"\r?\n|\Z")
+_COMMENT_ABOVE_VALUE: Final = re.compile(r"(?:[ \t]+[&!|>]\S*)*([ \t]+#[^\r\n]*)")  # as in `name: | # comment`
 
 
 class _Edit(NamedTuple):
@@ -124,6 +125,9 @@ class Editor:
             first_line = padding + first_line
         end = self._line_end(place.end) if parent.is_block else place.end
         comment = self.text[place.end : end]
+        comment_above = _COMMENT_ABOVE_VALUE.match(source)
+        if comment_above and parent.is_block:
+            comment = comment_above[1] + comment
         return _Edit(place.value_start, end, first_line + comment + line_break + other_lines)
 
     def _add_and_remove_lines(self, parent: Array | Table, pairs: list[Pair]) -> Iterator[_Edit]:

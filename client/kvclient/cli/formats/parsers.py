@@ -148,7 +148,9 @@ class _Variables:
 
     def _check(self, variable: Variable, setting: str) -> None:
         if variable.name not in self._values:
-            problem = f"{setting} uses the variable {describe(variable.name)}, which no earlier line sets"
+            is_name = variable.name.isidentifier()  # anything else may hold a password, as ${NAME-default} does
+            subject = f"the variable {describe(variable.name)}" if is_name else "a variable in ${...}"
+            problem = f"{setting} uses {subject}, which no earlier line sets"
             if variable.default is None:
                 raise FormatError(f"{problem}; set it, or write ${{NAME:-default}}")
             self.warnings.append(f"{problem}, so its default applies")

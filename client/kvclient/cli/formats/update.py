@@ -4,7 +4,8 @@ The store holds only text, so the file decides both wherever it can. A new file 
 """
 
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
@@ -25,7 +26,7 @@ from kvclient.cli.formats.tree import (
     to_json,
     to_text,
 )
-from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, read_unquoted
+from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loadable, read_unquoted
 
 _DEPTH_MAX: Final = 32  # of folders, and of a list in them; what lies deeper is written as text
 _EMPTY_VALUE: Final = Table({})  # of a new key; unlike a `{}` that the file has, nothing is added inside it
@@ -130,7 +131,7 @@ def _is_number_like(old: Scalar, text: str) -> bool:
 def _is_ambiguous_like(old: Scalar, text: str) -> bool:
     """Return whether `text` is of the same sort as `old`, as `no` is for `yes`, and `0600` for `0644`."""
     is_ambiguous = text.isprintable() and read_unquoted(text).kind is Kind.AMBIGUOUS
-    return is_ambiguous and implied_type(text) == implied_type(old.text)
+    return is_ambiguous and implied_type(text) == implied_type(old.text) and is_loadable(text)
 
 
 def _keep_item_types(old: Node, new: Node) -> Node:
@@ -141,7 +142,7 @@ def _keep_item_types(old: Node, new: Node) -> Node:
 
     match old, new:
         case Array(), Array():
-            return Array([keep(before, after) for before, after in align(old, new) if after])
+            return Array([keep(before, after) for before, after in _trace_items(old, new)])
         case Table(), Table():
             return Table({name: keep(old.entries.get(name), entry) for name, entry in new.entries.items()})
         case Scalar(kind=Kind.AMBIGUOUS), Scalar(kind=Kind.STRING) if _is_ambiguous_like(old, new.text):
@@ -150,6 +151,36 @@ def _keep_item_types(old: Node, new: Node) -> Node:
             return replace(old, text=new.text)
         case _:
             return new
+
+
+def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]:
+    """Pair each new item with the old one that it most likely was, even if it has both moved and changed."""
+    owners: dict[tuple[str, str], list[int]] = {}
+    for position, item in enumerate(old.written):
+        for part in _parts(item.value):
+            owners.setdefault(part, []).append(position)
+    for before, after in align(old, new):
+        if after is None:
+            continue
+        if before and to_json(before.value) == to_json(after.value):
+            yield before, after
+            continue
+        matches = [owners[part] for part in _parts(after.value) if part in owners]
+        votes = Counter(positions[0] for positions in matches if len(positions) == 1)  # as by `name: web`
+        if votes:
+            position, _ = votes.most_common(1)[0]
+            yield old.written[position], after
+        elif matches and before is None:
+            yield old.written[matches[0][0]], after
+        else:
+            yield before, after
+
+
+def _parts(item: Node) -> list[tuple[str, str]]:
+    """Return the names and values by which a list item can be recognized."""
+    if isinstance(item, Table):
+        return [(path, to_json(entry.value)) for path, entry in leaves(item)]
+    return [("", to_json(item))]
 
 
 def _guess_type(text: str) -> Node:

@@ -56,6 +56,15 @@ def read_unquoted(text: str) -> Scalar:
     return _read_scalar(text, type_name)
 
 
+def is_loadable(text: str) -> bool:
+    """Return whether PyYAML accepts an unquoted scalar. It rejects 2026-02-30, which only looks like a date."""
+    try:
+        yaml.safe_load(text)
+    except (ValueError, yaml.YAMLError):
+        return False
+    return True
+
+
 def _read_scalar(text: str, type_name: str) -> Scalar:
     with suppress(ValueError):  # Python rejects the very numbers that parsers disagree on, such as 010 and 22:22
         match type_name:
@@ -148,7 +157,7 @@ class _Composer:
         if len(path) > _DEPTH_MAX:
             raise _error(event, f"the nesting is deeper than {_DEPTH_MAX} levels")
         if event.tag is not None and event.tag not in _KNOWN_TAGS:
-            raise _error(event, f"a value cannot hold the tag {event.tag}; remove it, or quote it with its value")
+            raise _error(event, "tags are not supported; remove the tag, or quote a value that begins with !")
         size_before = self._size_bytes
         self._size_bytes += _NODE_BYTES
         node: Node
@@ -182,7 +191,7 @@ class _Composer:
 
     def _alias(self, event: Any) -> Node:
         if event.anchor not in self._anchors:
-            raise _error(event, f"the alias *{event.anchor} is undefined, or refers to its own parent")
+            raise _error(event, "an alias is undefined, or refers to its own parent; quote text that begins with *")
         node, size_bytes = self._anchors[event.anchor]
         self._end = event.end_mark.index
         self._size_bytes += size_bytes
@@ -261,6 +270,7 @@ def _merged_entries(merge: Entry) -> dict[str, Entry]:
 
 
 def _error(event: Any, problem: str) -> FormatError:
+    """Name the line but none of its text: what looks like a tag or an alias may be an unquoted password."""
     return FormatError(f"line {event.start_mark.line + 1}: {problem}")
 
 

@@ -71,6 +71,8 @@ class Editor:
         for before, after in pairs:
             if before and after and before.value != after.value:
                 yield from self._edit_value(old, before, after.value)
+        if all(before and after for before, after in pairs):
+            return
         if old.is_block:
             yield from self._add_and_remove_lines(old, pairs)
         else:

@@ -93,14 +93,14 @@ def parse_toml(text: str) -> Document:
 def _to_node(value: Any) -> Node:
     """Convert a result of the JSON or TOML parser."""
     match value:
+        case str():
+            return Scalar(value)
         case Scalar():
             return value
         case None:
             return NULL
-        case str():
-            return Scalar(value)
         case bool():
-            return Scalar(json.dumps(value), Kind.BOOLEAN)
+            return Scalar("true" if value else "false", Kind.BOOLEAN)
         case int():
             return _number(str(value))
         case dict():

@@ -1,15 +1,16 @@
 """The tree that every configuration file is parsed into, and the keys that it stands for.
 
-Two nodes are equal if they mean the same, wherever and however they are written.
+Two nodes are equal if they mean the same, wherever and however they are written. Trees share nodes, so never change
+one that is finished. The classes are not frozen only because that makes them several times slower to create.
 """
 
-import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from difflib import SequenceMatcher
 from enum import Enum, auto
 from functools import cached_property
 from itertools import zip_longest
+from json.encoder import encode_basestring
 from typing import Final, NamedTuple, TypeAlias
 
 from kvclient.cli.common import preview
@@ -32,7 +33,7 @@ class Kind(Enum):
     AMBIGUOUS = auto()  # unquoted YAML whose type depends on the parser or is not in JSON, such as `no` or a date
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Scalar:
     """A single value. `quote` is the quotation mark around it in a YAML file, if any."""
 
@@ -41,7 +42,8 @@ class Scalar:
     quote: str | None = field(default=None, compare=False)
 
 
-NULL: Final = Scalar("null", Kind.NULL)
+NULL: Final = Scalar("null", Kind.NULL)  # the only instance of its kind
+_TEXT_KINDS: Final = (Kind.STRING, Kind.AMBIGUOUS)
 
 
 class Place(NamedTuple):
@@ -54,7 +56,7 @@ class Place(NamedTuple):
     is_alias: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Entry:
     """A member of a mapping, or an item of a list, whose name is empty."""
 
@@ -64,13 +66,19 @@ class Entry:
     place: Place | None = field(default=None, compare=False)
     has_plain_name: bool = field(default=False, compare=False)  # YAML tells `80:` from `"80":`
 
+    def with_value(self, value: "Node") -> "Entry":
+        """Return this entry with another value."""
+        if value is self.value:
+            return self
+        return Entry(self.name, value, self.line, self.place, self.has_plain_name)
+
     @property
     def is_merge(self) -> bool:
         """Whether this is YAML's `<<`, which includes the entries of other mappings."""
         return self.has_plain_name and self.name == "<<"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Array:
     """A list. `is_block` means that it is written with dashes rather than brackets."""
 
@@ -78,7 +86,7 @@ class Array:
     is_block: bool = field(default=False, compare=False)
 
 
-@dataclass(frozen=True)
+@dataclass
 class Table:
     """A mapping. `entries` includes what `<<` merges into it, whereas `written` has the `<<` itself."""
 
@@ -145,7 +153,7 @@ def flatten(root: Table, prefix: bytes) -> dict[bytes, bytes | None]:
     for path, entry in leaves(root):
         try:
             key = prefix + path.encode()
-            value = None if entry.value == NULL else to_text(entry.value).encode()
+            value = None if entry.value is NULL else to_text(entry.value).encode()
         except UnicodeEncodeError:
             raise _error(entry, path, "has half of a surrogate pair, which UTF-8 cannot hold") from None
         if not key:
@@ -171,14 +179,13 @@ def to_text(node: Node) -> str:
 def to_json(node: Node, indent: str = "") -> str:
     """Write JSON, on one line unless `indent` is given. Unlike `json.dumps`, keep every digit of a number."""
     if isinstance(node, Scalar):
-        is_text = node.kind in (Kind.STRING, Kind.AMBIGUOUS)
-        return json.dumps(node.text, ensure_ascii=False) if is_text else node.text
+        return encode_basestring(node.text) if node.kind in _TEXT_KINDS else node.text
     if isinstance(node, Array):
         opening, closing = "[", "]"
         items = [to_json(entry.value, indent) for entry in node.written]
     else:
         opening, closing = "{", "}"
-        items = [f"{to_json(Scalar(name))}: {to_json(entry.value, indent)}" for name, entry in node.entries.items()]
+        items = [f"{encode_basestring(name)}: {to_json(entry.value, indent)}" for name, entry in node.entries.items()]
     if not (indent and items):
         return opening + ", ".join(items) + closing
     body = "\n" + ",\n".join(items)

@@ -29,6 +29,7 @@ from kvclient.cli.formats.tree import (
 from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loadable, read_unquoted
 
 _DEPTH_MAX: Final = 32  # of folders, and of a list in them; what lies deeper is written as text
+_INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")  # 64 bits take 20 digits
 _EMPTY_VALUE: Final = Table({})  # of a new key; unlike a `{}` that the file has, nothing is added inside it
 
 
@@ -51,9 +52,9 @@ def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> T
             value = _copy_with_values(value, f"{path}/", values)
         elif path in values:
             value = _keep_type(value, values[path])
-        elif value != NULL:
+        elif value is not NULL:
             value = Table({})  # holds the position, in case the setting has become a folder
-        entries[name] = replace(entry, value=value)
+        entries[name] = entry.with_value(value)
     return Table(entries, table.written)
 
 
@@ -71,48 +72,49 @@ def _add(table: Table, path: str, value: Node) -> None:
         name = _choose_parent(table, path)
         if name is None:
             break
-        entry = table.entries.get(name, Entry(name, NULL))
+        entry = table.entries.get(name) or Entry(name, NULL)
         child = entry.value if isinstance(entry.value, Table) else Table({})
-        table.entries[name] = replace(entry, value=child)
+        table.entries[name] = entry.with_value(child)
         table = child
         path = path.removeprefix(f"{name}/")
-    displaced = table.entries.get(path, Entry(path, NULL))
+    displaced = table.entries.get(path)
+    if displaced is None:
+        table.entries[path] = Entry(path, value)
+        return
     if value is _EMPTY_VALUE and isinstance(displaced.value, Table):
         return  # the mapping is there already
-    table.entries[path] = replace(displaced, value=value)
+    table.entries[path] = displaced.with_value(value)
     if isinstance(displaced.value, Table):  # beside a key `a`, `a/b` keeps its slash
         for name, entry in displaced.value.entries.items():
-            if entry.value != NULL:
+            if entry.value is not NULL:
                 table.entries[f"{path}/{name}"] = Entry(f"{path}/{name}", entry.value)
 
 
 def _choose_parent(table: Table, path: str) -> str | None:
     """Return the name of the mapping in `table` that should hold `path`, or None if `table` itself should."""
-    parents = [path[: slash.start()] for slash in re.finditer("/", path)]
-    if not parents or path in table.entries:
+    if "/" not in path or path in table.entries:
         return None
-    for name in reversed(parents):
+    name = path
+    while "/" in name:
+        name = name.rpartition("/")[0]
         if name in table.entries:
             value = table.entries[name].value
-            is_folder = value == NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
+            is_folder = value is NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
             return name if is_folder else None
     # Beside a label such as example.org/tier, another label keeps its slash too.
-    name = parents[0]
     is_label = "." in name and any("." in prefix for prefix in table.name_prefixes)
     return None if is_label or name in table.name_prefixes else name
 
 
 def _keep_type(old: Node, text: str) -> Node:
     """Return a node for `text`, of the same type as `old` if possible."""
+    if old is not NULL and text == to_text(old):
+        return Table({}) if isinstance(old, Table) else old  # a copy, since keys may be added to it
     match old:
-        case Table() if text == "{}":
-            return Table({})
-        case Array() | Scalar() if old != NULL and text == to_text(old):
-            return old
         case Array():
             return _keep_item_types(old, _parse_list(text) or _guess_type(text))
         case Scalar(kind=Kind.STRING):
-            return replace(old, text=text)
+            return Scalar(text, quote=old.quote)
         case Scalar(kind=Kind.NUMBER) if _is_number_like(old, text):
             return Scalar(text, Kind.NUMBER)
         case Scalar(kind=Kind.BOOLEAN) if text.lower() in ("true", "false"):
@@ -197,10 +199,10 @@ def _guess_type(text: str) -> Node:
 
 def _is_number(text: str) -> bool:
     """Return whether `text` is a number as programs write one, unlike the version 3.10 or the commit 123e456."""
-    if re.fullmatch(r"0|-?[1-9][0-9]{0,19}", text):  # 64 bits take 20 digits
-        return True
     if not JSON_NUMBER.fullmatch(text):
         return False
+    if _INTEGER.fullmatch(text):
+        return True
     has_signed_exponent = re.search(r"[eE][-+]", text) is not None
     return has_signed_exponent or text == format(Decimal(repr(float(text))), "f")
 

@@ -2,9 +2,9 @@
 
 import math
 import re
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import yaml
@@ -30,6 +30,7 @@ from kvclient.cli.formats.tree import (
 JSON_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 
 _DEPTH_MAX: Final = 100
+_WIDTH_MAX: Final = 2**31 - 1  # of a line; libyaml takes a C int
 _NODE_BYTES: Final = 100  # roughly the memory of a node, apart from its text
 _TAG: Final = "tag:yaml.org,2002:"
 _KNOWN_TAGS: Final = {_TAG + name for name in ("str", "int", "float", "bool", "null", "map", "seq")}
@@ -42,17 +43,19 @@ _UP_TO_COLON: Final = re.compile(r"(?:\s|#[^\r\n]*)*+:")
 # Scalars
 
 
+@lru_cache(maxsize=1024)  # names and values recur
 def implied_type(text: str) -> str:
     """Return the type of an unquoted scalar in YAML 1.1, such as "str", "bool" or "timestamp"."""
     tag: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))
     return tag.removeprefix(_TAG)
 
 
+@lru_cache(maxsize=1024)
 def read_unquoted(text: str) -> Scalar:
     """Read a scalar that has neither quotes nor a tag."""
     type_name = implied_type(text)
-    if type_name == "str" and _YAML_1_2_NUMBER.fullmatch(text):
-        return Scalar(text, Kind.AMBIGUOUS)
+    if type_name == "str":
+        return Scalar(text, Kind.AMBIGUOUS) if _YAML_1_2_NUMBER.fullmatch(text) else Scalar(text)
     return _read_scalar(text, type_name)
 
 
@@ -296,7 +299,10 @@ def to_yaml(node: Array | Table, *, inline: bool = False, quote_lines: bool = Fa
             members.append((_represent_scalar(name, quote_lines=True), represent(entry.value)))
         return yaml.MappingNode(_TAG + "map", members, flow_style=inline)
 
-    text: str = yaml.serialize(represent(node), Dumper=yaml.SafeDumper, allow_unicode=True, width=sys.maxsize)
+    serialize = partial(yaml.serialize, represent(node), allow_unicode=True, width=_WIDTH_MAX)
+    text: str = serialize(Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper))
+    if "\\U" in text or "! '" in text:  # libyaml is much faster, but escapes emoji and drops the type of [22:22]
+        text = serialize(Dumper=yaml.SafeDumper)
     return text.removesuffix("\n")
 
 

@@ -2,7 +2,7 @@
 
 import sys
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -140,13 +140,23 @@ def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, 
     """Yield all keys, with a progress bar. Then name the temporary ones, which the caller must leave out."""
     revision = moment if isinstance(moment, int) else client.revision_at(moment)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
-    with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
-        task = progress.add_task("export", total=summary.count, note="")  # no text after the bar
+    with plans.TemporaryKeys() as left_out, _export_progress(summary.count) as advance:
         for kv in client.scan(prefix, revision=revision or summary.revision):
             if kv.lease:
                 left_out.add(kv.key)
             yield kv
-            progress.advance(task)
+            advance()
+
+
+@contextmanager
+def _export_progress(total: int) -> Iterator[Callable[[], None]]:
+    """Yield a function that counts one key. Only a terminal gets a bar, since even a hidden one is slow."""
+    if sys.stderr is None or not sys.stderr.isatty():
+        yield lambda: None
+        return
+    with render.progress_bars() as progress:
+        task = progress.add_task("export", total=total, note="")  # no text after the bar
+        yield partial(progress.advance, task)
 
 
 def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
@@ -188,6 +198,8 @@ def _export_tree(
         with files.open_output(file, keep_mode=bool(existing)) as output:
             output.write(result.data)
             output.flush()
+    for key in result.removed_mappings:
+        print_error(f"warning: {preview(key)} has no keys left, so the whole mapping was removed from {file}")
     for key in result.respelled_keys:
         print_error(f"warning: {file} spells {preview(key)} differently, so importing it will show a change")
 

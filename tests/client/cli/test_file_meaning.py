@@ -228,6 +228,7 @@ def test_list_item_that_parsers_disagree_on_is_reported(written):
         ("a: >- # why\n  x # text\n", {"a": "z"}, "a: z # why\n"),
         ("a: # why\n- 1\n", {"a": "[]"}, "a: [] # why\n"),
         ("{a: 2026-01-01}", {"a": "2026-02-30"}, "{a: '2026-02-30'}"),
+        ("a: x\nb: [22:22]\n", {"a": "😀", "b": '["21:21"]'}, "a: 😀\nb: [!!int '21:21']\n"),
         ("# nothing yet", {"a": "1"}, "# nothing yet\na: 1\n"),
     ],
 )
@@ -241,6 +242,13 @@ def test_export_keeps_the_rest_of_the_text(text, changes, expected):
 def test_change_that_an_anchor_prevents_is_refused(changes, reason):
     with pytest.raises(FormatError, match=reason):
         export("a: &x {k: 1}\nb: {<<: *x, own: 1}\n", changes)
+
+
+def test_mapping_that_goes_with_its_last_key_is_reported():
+    existing = b"job: {name: a, needs: {}, permissions: {contents: read}}\nold: {deep: {key: 1}}\n"
+    result = formats.write_tree({b"ci/job/name": b"a"}, "yaml", b"ci/", existing=existing)
+    assert yaml.safe_load(result.data) == {"job": {"name": "a"}}
+    assert result.removed_mappings == [b"ci/job/permissions", b"ci/old"]
 
 
 def test_value_in_another_spelling_keeps_its_type_and_is_reported():

@@ -7,6 +7,7 @@ An export parses the existing file, works out the tree that it should have (`upd
 (`editor`), and parses the result to check it.
 """
 
+import gc
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -42,10 +43,11 @@ _BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
 
 
 class Export(NamedTuple):
-    """The contents of an exported file, and the keys whose values it spells differently, as `[1, 2]` for `[1,2]`."""
+    """The contents of an exported file, and what the user should know about it."""
 
     data: bytes
-    respelled_keys: list[bytes]
+    respelled_keys: list[bytes]  # whose values the file spells differently, as `[1, 2]` for `[1,2]`
+    removed_mappings: list[bytes]  # which went with their last keys
 
 
 def format_of(path: str, *, first_line: bytes = b"") -> str:
@@ -96,12 +98,15 @@ def write_tree(
     may_stay_empty = bool(bases) and file_format == "yaml"
     if not text.strip() and not may_stay_empty:
         text = "{}\n"
-    with _limited_nesting():
+    with _limited_nesting(), _without_garbage_collection():
         parsed = _parse(text, file_format, document)
         current = merge_trees([*bases, parsed.table], prefix)
         wanted = {key: value for key, value in current.items() if key in ignored_keys}
         wanted.update(values)
+        if existing.strip() and wanted == current:
+            return Export(existing, [], [])
         target = update_last_layer(bases, parsed.table, _to_settings(wanted, file_format, prefix))
+        removed_mappings = list(_removed_mappings(parsed.table, target, prefix))
         text, parsed = _edit(text, parsed, target, file_format, document)
         imported = merge_trees([*bases, parsed.table], prefix)
         differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
@@ -110,7 +115,19 @@ def write_tree(
                 raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
     if existing.startswith(_BYTE_ORDER_MARK.encode()):
         text = _BYTE_ORDER_MARK + text
-    return Export(text.encode(), differing_keys)
+    return Export(text.encode(), differing_keys, removed_mappings)
+
+
+def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:
+    """Yield the outermost mappings that had entries and are gone. To a program, absent may differ from empty."""
+    for name, entry in old.entries.items():
+        if isinstance(entry.value, Table) and entry.value.entries:
+            key = folder + name.encode()
+            kept = new.entries.get(name)
+            if kept is None:
+                yield key
+            elif isinstance(kept.value, Table):
+                yield from _removed_mappings(entry.value, kept.value, key + b"/")
 
 
 def _means_the_same(stored: bytes | None, imported: bytes | None) -> bool:
@@ -176,6 +193,18 @@ def _parse(text: str, file_format: str, document: int | None) -> Document:
         return parse_yaml(text, document)
     parsers = {"json": parse_json, "toml": parse_toml, "env": parse_env}
     return parsers[file_format](text)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Pause the search for cycles, which would visit every node of a large tree many times."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 @contextmanager

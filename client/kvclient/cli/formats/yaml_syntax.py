@@ -4,7 +4,7 @@ import math
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, Final
 
 import yaml
@@ -299,10 +299,12 @@ def to_yaml(node: Array | Table, *, inline: bool = False, quote_lines: bool = Fa
             members.append((_represent_scalar(name, quote_lines=True), represent(entry.value)))
         return yaml.MappingNode(_TAG + "map", members, flow_style=inline)
 
-    serialize = partial(yaml.serialize, represent(node), allow_unicode=True, width=_WIDTH_MAX)
-    text: str = serialize(Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper))
+    def serialize(dumper: Any) -> str:
+        return yaml.serialize(represent(node), Dumper=dumper, allow_unicode=True, width=_WIDTH_MAX)
+
+    text = serialize(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
     if "\\U" in text or "! '" in text:  # libyaml is much faster, but escapes emoji and drops the type of [22:22]
-        text = serialize(Dumper=yaml.SafeDumper)
+        text = serialize(yaml.SafeDumper)
     return text.removesuffix("\n")
 
 

@@ -133,7 +133,8 @@ async def test_writer_on_a_slow_disk_is_slowed_and_not_refused(tmp_path: Path) -
 
 def test_help_reference_and_chart_give_one_formula() -> None:
     chart = "deploy/helm/kvstore/values.yaml"
-    for page in (chart, "docs/reference/limits.md", "docs/reference/commands/kv-server.md"):
+    guides = [f"docs/guides/{name}.md" for name in ("systemd", "kubernetes", "migrate-from-etcd")]
+    for page in (chart, *guides, "docs/reference/limits.md", "docs/reference/commands/kv-server.md"):
         assert VOLUME_ADVICE in " ".join((ROOT / page).read_text().split())
     values = yaml.safe_load((ROOT / chart).read_text())
     assert int(values["storage"]["size"].removesuffix("Gi")) << 30 >= advised_volume_bytes(DEFAULT_QUOTA_BYTES)

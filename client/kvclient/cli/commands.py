@@ -107,7 +107,8 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
     show_envvar=True,
     metavar="A,B,C",
     callback=checked_by(parse_endpoints),
-    help="Comma-separated server addresses (host:port or https://host:port), tried in order. May be repeated.",
+    help="Comma-separated server addresses (host:port or https://host:port), tried in order. "
+    "Watches and group members use a random order. May be repeated.",
 )
 @click.option(
     "--timeout",
@@ -346,7 +347,7 @@ def watch(
     check_command(command)  # etcdctl would take it for the end of a range
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")
-    client = settings.connect()
+    client = settings.connect(spreads=True)
     with (
         until_interrupted(),
         interrupt_on_termination(),

@@ -72,9 +72,13 @@ class Settings:
     credentials: CredentialOptions
     has_default_endpoints: bool
 
-    def connect(self) -> Client:
-        """Create a client that is closed when the command ends."""
-        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s)
+    def connect(self, *, spreads: bool = False) -> Client:
+        """Create a client that is closed when the command ends.
+
+        A command that runs beside every service `spreads` over the nodes. The others keep the order of the endpoints,
+        because the next command on the same node deletes this one's session.
+        """
+        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, shuffle_endpoints=spreads)
         client._inner._context.is_transient = True  # noqa: SLF001
         denials.note_command()
         return click.get_current_context().with_resource(client)

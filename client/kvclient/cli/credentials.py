@@ -43,7 +43,7 @@ class CredentialOptions:
             click.UsageError: If an endpoint or a file is invalid, or the password is missing.
         """
         options.update({"ca_cert": self.cacert or None, "cert": self.cert or None, "key": self.key or None})
-        options["shuffle_endpoints"] = False  # the next command on the same node deletes this one's session
+        options.setdefault("shuffle_endpoints", False)
         if self.password_file and not self.user:
             raise click.UsageError("--password-file needs --user")
         try:

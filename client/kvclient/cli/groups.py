@@ -58,7 +58,7 @@ def join(
     """
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
-    members = settings.connect().group(name, ttl)
+    members = settings.connect(spreads=True).group(name, ttl)
     code = 0
     with until_interrupted(), interrupt_on_termination():
         with members.join(data, member_id=member_id) as member:
@@ -84,7 +84,7 @@ def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
     Example:
       kv-client group list web
     """
-    named = settings.connect().group(name)
+    named = settings.connect(spreads=watch).group(name)
     with until_interrupted():
         for index, members in enumerate(named.watch() if watch else [named.members()]):
             if index and settings.output != "json":

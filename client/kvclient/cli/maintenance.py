@@ -1,7 +1,7 @@
 """The operator commands of `kv-client`: compaction, usage, alarm, hashkv and move-leader."""
 
-import itertools
 from functools import partial
+from typing import Final
 
 import click
 
@@ -17,6 +17,8 @@ from kvclient.cli.common import (
     run_writes,
 )
 from kvclient.cli.suggestions import SuggestingGroup
+
+_HASH_ATTEMPTS: Final = 5  # a busy store at its quota compacts several times a second
 
 
 @click.command()
@@ -45,6 +47,7 @@ def usage(settings: Settings, prefix: bytes, *, limit: int) -> None:
 
     Keys under PREFIX are grouped by what follows it, up to the next slash. Deleting keys turns their live bytes into
     history, and compaction frees the history. Needs the root role, and for a large database a longer --timeout.
+    A key that is rewritten during the scan may be missing from the live keys.
 
     \b
     Examples:
@@ -97,18 +100,28 @@ def disarm(settings: Settings) -> None:
 def hashkv(settings: Settings, *, rev: Moment) -> None:
     """Print and compare each endpoint's key history hash.
 
-    Exits with 1 if hashes with the same compact revision differ, or with 3 if an endpoint fails.
+    Only hashes with the same compact revision can be compared, so it asks again if a compaction intervenes. Exits with
+    1 if the hashes differ, or with 3 if an endpoint fails or cannot be compared.
 
     \b
     Example:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 hashkv
     """
-    hashes = settings.connect().maintenance.hash_kv(rev)
+    maintenance = settings.connect().maintenance
+    for _ in range(_HASH_ATTEMPTS):
+        hashes = maintenance.hash_kv(rev)
+        answers = {(item.compact_revision, item.hash) for item in hashes if item.error is None}
+        compact_revisions = {compact_revision for compact_revision, _ in answers}
+        is_corrupt = len(answers) > len(compact_revisions)
+        is_comparable = len(compact_revisions) <= 1
+        if is_corrupt or is_comparable:
+            break
     render.print_hashes(hashes, settings.output)
     fail_on_errors(item.error for item in hashes)
-    pairs = itertools.combinations(hashes, 2)
-    if any(one.compact_revision == other.compact_revision and one.hash != other.hash for one, other in pairs):
+    if is_corrupt:
         fail(ExitCode.NEGATIVE_RESULT, "the hashes differ: at least one node has corrupt data")
+    if not is_comparable:
+        fail(ExitCode.FAILED, "cannot compare hashes of different compact revisions; try again with fewer writes")
 
 
 @click.command(name="move-leader")

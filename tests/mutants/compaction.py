@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvstore.replica.requests.router import Router
 from kvstore.replica.storage.disk_scheduler import GarbageCollectionScheduler
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.maintainer import Maintainer
@@ -63,6 +64,16 @@ MUTANTS: Final = (
         "lets writes outrun garbage collection",
         Edit(GarbageCollectionScheduler._charge_for_new_rows, "2 * new_bytes", "0"),
         test="tests/server/test_volume_size.py::test_writer_on_a_slow_disk_is_slowed_and_not_refused",
+    ),
+    Mutant(
+        "proposes while garbage collection is owed",
+        Edit(Router._is_behind, "self._scheduler.is_collection_owed", "False"),
+        test=f"{_REPLICA}::test_nothing_is_proposed_while_garbage_collection_is_owed",
+    ),
+    Mutant(
+        "ignores the garbage in the key index",
+        Edit(Quota.pressure, "max(on_database, on_index)", "on_database"),
+        test=f"{_REPLICA}::test_garbage_in_the_index_ends_a_transfer_before_writes_are_refused",
     ),
     Mutant(
         "lets writes outrun a backup",

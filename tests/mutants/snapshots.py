@@ -76,12 +76,27 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps an outdated state that leaves no room for a snapshot",
-        Edit(SnapshotFetcher._would_fit_without_state, "self._store.size_bytes()", "0"),
+        Edit(SnapshotFetcher._should_delete_state, "self._store.size_bytes()", "0"),
         test=f"{_SCENARIOS}::test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot[True]",
     ),
     Mutant(
+        "deletes a state that another lagging voter needs",
+        Edit(SnapshotFetcher._is_quorum_ahead, "ahead | unreachable", "peers"),
+        test=f"{_SCENARIOS}::test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy[True]",
+    ),
+    Mutant(
+        "keeps its outdated state for a voter that is gone",
+        Edit(SnapshotFetcher._is_quorum_ahead, "ahead | unreachable", "ahead"),
+        test=f"{_SCENARIOS}::test_follower_with_room_for_one_database_recovers_without_the_leader[True]",
+    ),
+    Mutant(
+        "starts a transfer that garbage leaves no room for",
+        Edit(SnapshotSender._wait_until_ready, "self._replica.quota.pressure() < Pressure.SAVE_ROOM", "True"),
+        test=f"{_SCENARIOS}::test_snapshot_starts_only_once_garbage_leaves_room_for_the_writes_during_it",
+    ),
+    Mutant(
         "deletes its state although the snapshot still does not fit",
-        Edit(SnapshotFetcher._would_fit_without_state, "self._store.size_bytes()", "(1 << 40)"),
+        Edit(SnapshotFetcher._should_delete_state, "self._store.size_bytes()", "(1 << 40)"),
         test=f"{_SCENARIOS}::test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot[False]",
     ),
     Mutant(

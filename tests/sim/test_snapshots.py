@@ -8,6 +8,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.peers.snapshot.install import MARGIN_BYTES
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.replica.replica import Replica
+from kvstore.replica.storage.quota import Pressure
 from kvstore.sim import World
 from kvstore.sim.engine.disk import FREE_MIN_BYTES
 from kvstore.sim.engine.machine import Machine, ProcessState
@@ -34,6 +35,7 @@ from tests.sim.membership import (
 )
 
 KEYS = 150  # several frames of a simulated snapshot, and several times the slots that a log retains
+FEW_KEYS = 50  # still more than the slots that a log retains
 SLOW_LINK = 1  # the id of a fault
 
 
@@ -274,6 +276,86 @@ def test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot(woul
         machine.disk.volume.clear()
     check_caught_up(world, lagging, b"new")
     assert machine.disk.acceptor_id == acceptor_id
+
+
+def restart_with_room_for_one_database(world: World, node: int, *, state_bytes: int) -> Machine:
+    """Restart `node` with too little room for the leader's snapshot, unless it deletes its `state_bytes`."""
+    snapshot_bytes = world.machines[world.leader()].store.size_bytes()
+    leave_available(world.machines[node], MARGIN_BYTES + snapshot_bytes - state_bytes // 2)
+    for peer in world.up_nodes:
+        world.network.add_fault(SLOW_LINK, peer, node, LinkFault(delay_s=0.1))
+    world.restart(node)
+    wait(world, lambda: world.machines[node].is_up)
+    return world.machines[node]
+
+
+def leave_behind(world: World, node: int) -> int:
+    """Give `node` a large state, stop it until it needs a snapshot, and return the size of that state."""
+    write_keys(world, bytes(15_000), range(FEW_KEYS))
+    machine = world.machines[node]
+    machine.replica.commit_state()
+    state_bytes = machine.store.size_bytes()
+    world.crash(node)
+    write_keys(world, b"new", range(FEW_KEYS))
+    return state_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_leader_lost", [True, False])
+def test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy(is_leader_lost: bool) -> None:
+    """The third node has voted for the newest slots, but has missed some that are in the outdated state."""
+    world = start_world(log_slots_max=32, cached_slots_max=4096)
+    leader = wait_for_election(world)
+    lagging, third = (n for n in world.machine_ids if n != leader)
+    world.crash(third)
+    write_keys(world, b"missed", range(KEYS, KEYS + FEW_KEYS))
+    leave_available(world.machines[third], MARGIN_BYTES)
+    world.restart(third)
+    world.run_for(35)  # until no peer retains its log for the snapshot that the third node asked for
+    machine = restart_with_room_for_one_database(world, lagging, state_bytes=leave_behind(world, lagging))
+    world.run_until(lambda: not machine.is_up, within_s=3)
+    if is_leader_lost:
+        world.crash(leader)
+    world.machines[third].disk.volume.clear()
+    wait(world, lambda: world.caught_up([lagging, third]) and world.leader() is not None)
+    assert read(world, lagging, b"%d" % KEYS) == b"missed"
+    assert read(world, lagging, b"0") == b"new"
+    world.check_histories()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_lost_before_deletion", [True, False])
+def test_follower_with_room_for_one_database_recovers_without_the_leader(is_lost_before_deletion: bool) -> None:
+    world = start_world(log_slots_max=32, cached_slots_max=8)
+    leader = wait_for_election(world)
+    lagging = any_follower(world)
+    machine = restart_with_room_for_one_database(world, lagging, state_bytes=leave_behind(world, lagging))
+    if is_lost_before_deletion:
+        world.crash(leader)
+    wait(world, lambda: not machine.is_up)
+    if not is_lost_before_deletion:
+        wait(world, lambda: transfers(world) > 1)
+        world.crash(leader)
+    wait(world, lambda: machine.is_up)
+    assert read(world, lagging, b"0") == b"new"
+    world.check_histories()
+
+
+@pytest.mark.slow
+def test_snapshot_starts_only_once_garbage_leaves_room_for_the_writes_during_it() -> None:
+    world = start_world(log_slots_max=32, cached_slots_max=8, quota_bytes=500_000)
+    leader = wait_for_election(world)
+    lagging, third = (n for n in world.machine_ids if n != leader)
+    world.crash(lagging)
+    world.partition([lagging], [third])
+    sender = world.machines[leader].replica
+    with sender.store.pin(1):
+        write_keys(world, bytes(10_000), [0] * 70)
+        assert sender.quota.pressure() is Pressure.SAVE_ROOM
+        world.restart(lagging)
+        world.run_for(2)
+        assert not installs(world)
+    check_caught_up(world, lagging, bytes(10_000))
 
 
 @pytest.mark.parametrize("learns_from", ["--join", "a member that dials it"])

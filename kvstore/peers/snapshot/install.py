@@ -10,7 +10,8 @@ Installing a snapshot discards the node's log, so the log is preferred: a downlo
 applies a slot by other means.
 
 A volume need not hold two databases. If the snapshot fits only in the place of the outdated state, the node deletes
-that and starts again, as after `kv-admin rebuild`. It keeps its promises and votes, which are in the log.
+that and starts again, as after `kv-admin rebuild`. It keeps its promises and votes, which are in the log. It does
+not delete a state that other lagging voters would need if the sender were lost.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from typing import Final, Protocol, TypeAlias
 
 from kvproto import paxos_pb2 as pb
 
+from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.snapshot.send import Post, RunBlocking, between_iterations
 from kvstore.peers.snapshot.stream import Frame, FrameDecoder, FrameKind, InvalidSnapshot, SnapshotWriter, Summary
@@ -101,6 +103,7 @@ class SnapshotFetcher:
         self._on_installed = on_installed
         self._run_blocking = run_blocking
         self._offer: asyncio.Future[AcceptorId] | None = None
+        self._applied_end_at_offer: dict[AcceptorId, int] = {}  # the store's, at each peer's latest offer
         self._replica: Replica | None = None  # None while the node is starting
         self._lacks_room = False
         # The store's `applied_end` when the download began, and the lowest `applied_end` of a useful snapshot.
@@ -135,7 +138,8 @@ class SnapshotFetcher:
             self._discard()
 
     def offer(self, source: AcceptorId) -> None:
-        """Tell `run` that the log of `source` lacks slots that this node needs. Ignored during a download."""
+        """Tell `run` that the log of `source` lacks slots that this node needs. A running download continues."""
+        self._applied_end_at_offer[source] = self._store.applied_end
         if self._offer is not None and not self._offer.done():
             self._offer.set_result(source)
 
@@ -325,7 +329,7 @@ class SnapshotFetcher:
         room_bytes = self._room_bytes
         # If the download ran out of room although the snapshot seems to fit, wait for more room than there is now.
         needed_bytes = self._summary.size_bytes + (room_bytes if room_bytes >= self._summary.size_bytes else 0)
-        if self._would_fit_without_state(self._summary.size_bytes):
+        if self._should_delete_state(self._summary.size_bytes):
             raise StateInTheWay(f"a snapshot of {self._summary.size_bytes} bytes does not fit beside it")
         reason = (
             f"no room for a snapshot of {self._summary.size_bytes} bytes: "
@@ -341,13 +345,28 @@ class SnapshotFetcher:
                 self._on_enough_room()
             if not self._lacks_room or self._room_bytes >= needed_bytes:
                 return
+            if self._should_delete_state(self._summary.size_bytes):
+                return  # to see first whether a peer still sends the snapshot
 
-    def _would_fit_without_state(self, size_bytes: int) -> bool:
+    def _should_delete_state(self, size_bytes: int) -> bool:
         if self._replica is None or self._replica.is_quarantined or self._has_log_resumed:
             return False
         if self._replica.status().first_slot == 0:  # the next start would build the same state again from the log
             return False
-        return size_bytes <= self._room_bytes + self._store.size_bytes()
+        would_fit = size_bytes <= self._room_bytes + self._store.size_bytes()
+        return would_fit and self._is_quorum_ahead(self._replica)
+
+    def _is_quorum_ahead(self, replica: Replica) -> bool:
+        """Return whether a quorum without this node seems to have all that its state contains (Safe truncation).
+
+        A peer's offer proves that it does. An unreachable peer is assumed to, because it may never return, and the
+        others then need this node to catch up (Progress).
+        """
+        configuration = replica.configurations()[-1].configuration
+        peers = set(configuration.voters) - {replica.status().acceptor_id}
+        ahead = {peer for peer in peers if self._applied_end_at_offer.get(peer) == self._store.applied_end}
+        unreachable = {peer for peer in peers if not replica.is_reachable(peer)}
+        return is_quorum(configuration, ahead | unreachable)
 
     def _on_enough_room(self) -> None:
         if self._lacks_room:

@@ -12,7 +12,8 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest, CompactionRequest, Delet
 
 from kvstore.replica.config import RETAIN_ALL, HistoryRetention
 from kvstore.replica.storage.compaction import AutoCompactor, CounterSampler, revision_to_compact
-from kvstore.replica.storage.quota import HistoryLimit
+from kvstore.replica.storage.quota import HistoryLimit, Pressure
+from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put
@@ -242,6 +243,37 @@ def test_writes_are_slowed_only_once_a_transfer_is_short_of_room() -> None:
     assert leader.store.is_garbage_collection_paused
     leader.store.resume_garbage_collection("backup")
     assert rewrite_s(50) < 0.05
+
+
+@pytest.mark.slow
+def test_nothing_is_proposed_while_garbage_collection_is_owed(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader = start(use_state_checker=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(GarbageCollector, "step", Mock())  # a collection that gets nowhere
+        for _ in range(150):
+            request = leader.replica.writes.add(put("hot", VALUE))
+            for _ in range(5):
+                cluster.run_loop_iteration(leader.node_id)
+            if request not in leader.results:
+                break
+        assert request not in leader.results
+        assert leader.replica.quota.pressure() is Pressure.KEEP_PACE
+    cluster.run_until(lambda: request in leader.results)
+    assert not isinstance(leader.results[request], Rejection)
+
+
+@pytest.mark.slow
+def test_garbage_in_the_index_ends_a_transfer_before_writes_are_refused() -> None:
+    cluster, leader = start(quota_bytes=None, index_quota_bytes=30_000, use_state_checker=False)
+    leader.store.pause_garbage_collection("backup", size_bytes_max=100 * QUOTA_BYTES)
+    pressures = set()
+    for number in range(200):
+        assert write(cluster, leader, put(f"door/{number}"))
+        assert write(cluster, leader, Entry(delete_range=DeleteRangeRequest(key=b"door/%d" % number)))
+        if leader.store.is_garbage_collection_paused:
+            pressures.add(leader.replica.quota.pressure())
+    assert pressures >= {Pressure.NONE, Pressure.KEEP_PACE, Pressure.SAVE_ROOM}
+    assert not leader.store.is_garbage_collection_paused
 
 
 @pytest.mark.slow

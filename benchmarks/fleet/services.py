@@ -46,7 +46,7 @@ def _encode_headers(methods: tuple[str, ...]) -> bytes:
     encoder = hpack.Encoder()
     for method in methods:
         pseudo_headers = {":method": "POST", ":scheme": "http", ":path": f"/etcdserverpb.{method}", ":authority": "kv"}
-        block = encoder.encode(pseudo_headers | {"content-type": "application/grpc", "te": "trailers"})
+        block = encoder.encode([*pseudo_headers.items(), ("content-type", "application/grpc"), ("te", "trailers")])
     return block
 
 

@@ -147,6 +147,7 @@ class Renewals:
 
     def _requeue(self, lease_ids: set[int]) -> None:
         self._queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
+        self._has_urgent = bool(self._queued)  # a retry has waited long enough
 
 
 @dataclass(slots=True)

@@ -9,6 +9,7 @@ import pytest
 from kvclient import AsyncClient, KvError
 from kvclient._connection.grpc import Connection
 
+from tests.virtual.disk import STATE
 from tests.virtual.faulty import FaultyCluster
 
 pytestmark = pytest.mark.slow
@@ -200,13 +201,31 @@ async def test_backoff_costs_no_lease_if_a_node_returns_at_the_last_moment(tmp_p
 async def test_holder_whose_key_is_watched_learns_of_its_deletion(tmp_path, fault):
     async with FaultyCluster(tmp_path) as cluster:
         node = cluster.followers[0]
-        lock = cluster.client(node, cluster.leader, exactly_once=False).lock("door", ttl=3)
         operator = cluster.client(cluster.leader)
-        await lock.acquire()
+        await cluster.client(node, cluster.leader, exactly_once=False).group("web", 3).join(member_id="a")
         await asyncio.sleep(2.9)
         if fault == "killed":
             await cluster.kill(node)
         with cluster.network.cut(cluster.links(node) if fault == "cut off" else []):
-            await operator.delete(lock.key)
+            assert await operator.delete("web/a")
             # The next renewal waits for a second on a node that is cut off.
-            assert await lock.wait_until_lost(timeout=1.4 if fault == "cut off" else 0.4)
+            await asyncio.sleep(1.4 if fault == "cut off" else 0.4)
+            assert await operator.get("web/a") is not None
+
+
+async def test_holders_learn_of_a_deletion_that_their_stalled_node_cannot_apply(tmp_path):
+    async with FaultyCluster(tmp_path, election_timeout_ms=1000) as cluster:
+        node = cluster.followers[0]
+        operator = cluster.client(cluster.leader)
+        lock = cluster.client(node, *cluster.followers[1:], cluster.leader, exactly_once=False).lock("web", ttl=3)
+        await lock.acquire()
+        await cluster.client(node, cluster.leader, exactly_once=False).group("webs", 9).join(member_id="a")
+        await asyncio.sleep(8.6)  # both will renew before the node steps aside
+        with cluster.stalled(node, STATE):
+            await operator.put("k", "")
+            await asyncio.sleep(0.2)
+            assert await operator.delete("web", prefix=True)
+            await asyncio.sleep(1.5)
+            assert not lock.is_held
+            await asyncio.sleep(1.4)
+            assert await operator.get("webs/a") is not None

@@ -18,6 +18,7 @@ _HOLDING: Final = "tests/client/recipes/test_holding.py"
 _KEY_IS_GONE: Final = f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone"
 _SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
 _QUIET: Final = "tests/client/test_quiet_clients.py"
+_STALLED: Final = f"{_QUIET}::test_holders_learn_of_a_deletion_that_their_stalled_node_cannot_apply"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
 
 MUTANTS: Final = (
@@ -42,6 +43,16 @@ MUTANTS: Final = (
         test=f"{_QUIET}::test_holder_whose_key_is_watched_learns_of_its_deletion[cut off]",
     ),
     Mutant(
+        "lets a holder of a lock trust the watch of a stalled node",
+        Edit(KeyMonitor._read_and_watch, "not self._may_watch or ", ""),
+        test=_STALLED,
+    ),
+    Mutant(
+        "lets a holder ignore that a stalled node has ended its watch",
+        Edit(KeyMonitor._read_and_watch, "self._watched_on = None", "return"),
+        test=_STALLED,
+    ),
+    Mutant(
         "lets a holder back off until its lease has run out",
         Edit(_Renewal._prepare_retry, "self._left_s() / len(self._context.endpoints)", "self._longest_pause_s"),
         test=f"{_QUIET}::test_backoff_costs_no_lease_if_a_node_returns_at_the_last_moment[10]",
@@ -58,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a holder forget its key after it has rejoined",
-        Edit(AsyncGroupMember._rejoin, "self._require_keep_alive().follow(self._key)", "pass"),
+        Edit(AsyncGroupMember._rejoin, "self._require_keep_alive().follow(self._key, may_watch=True)", "pass"),
         test=f"{_HOLDING}::test_member_rejoins_each_time_that_its_key_is_deleted",
     ),
     Mutant(

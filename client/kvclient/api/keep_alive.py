@@ -221,8 +221,11 @@ class KeepAlive:
 
     # The key
 
-    def follow(self, key: bytes, *, create_revision: int = 0) -> None:
-        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision."""
+    def follow(self, key: bytes, *, create_revision: int = 0, may_watch: bool = False) -> None:
+        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision.
+
+        With `may_watch`, an idle holder makes no calls, but learns of a loss late if its node is behind.
+        """
         self.key = key
         self._create_revision = create_revision
         self._key_monitor = KeyMonitor(
@@ -231,6 +234,7 @@ class KeepAlive:
             key,
             cluster_id=self.cluster_id,
             timeout_s=self.ttl_s,
+            may_watch=may_watch,
             on_version=self._check_key,
         )
 

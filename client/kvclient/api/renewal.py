@@ -1,8 +1,8 @@
 """The requests that keep a lease: renewals, and checks that the key of a lock or a member is still attached to it.
 
-While nothing happens, they start no calls. The renewals of a lease share one stream, and a watch on the same connection
-takes the place of reading the key. Each renewal shows that the node behind that connection has a leader, so the
-watch's silence can be trusted. Whenever there is no such watch, a read of the key accompanies each renewal.
+The renewals of a lease share one stream, and a read of the key accompanies each of them. The members of groups, of
+which there can be thousands, replace those reads with a watch on the connection of the renewals. Locks cannot afford
+that: a node that has stopped applying writes still passes renewals on, while its watches are silent.
 """
 
 import asyncio
@@ -130,6 +130,7 @@ class KeyMonitor:
         *,
         cluster_id: int,
         timeout_s: float,
+        may_watch: bool,
         on_version: Callable[[KeyValue | None], None],
     ) -> None:
         self._connections = connections
@@ -137,6 +138,7 @@ class KeyMonitor:
         self._key_range = single_key(key)
         self._cluster_id = cluster_id
         self._timeout_s = timeout_s
+        self._may_watch = may_watch
         self._on_version = on_version
         self._task: asyncio.Task[None] | None = None
         self._watched_on: Connection | None = None
@@ -166,13 +168,21 @@ class KeyMonitor:
 
     async def _read_and_watch(self) -> None:
         with suppress(KvError, DecodeError, asyncio.CancelledError):  # the next renewal starts this again
-            found = await self._connections.run_unary(
-                range_(self._key_range), self._timeout_s, cluster_id=self._cluster_id, patience_s=BACKGROUND_PATIENCE_S
-            )
-            self._on_version(next(iter(found), None))
+            revision = await self._read()
             connection = self._renewer.connection
-            if connection is not None and not connection.is_crowded:
-                await self._watch(connection.endpoint, start_revision=found.revision + 1)
+            if not self._may_watch or connection is None or connection.is_crowded:
+                return
+            await self._watch(connection.endpoint, start_revision=revision + 1)
+            self._watched_on = None
+            await self._read()  # the node may have been behind for a while before it ended the watch
+
+    async def _read(self) -> int:
+        """Report the key's current version, and return the store's revision."""
+        found = await self._connections.run_unary(
+            range_(self._key_range), self._timeout_s, cluster_id=self._cluster_id, patience_s=BACKGROUND_PATIENCE_S
+        )
+        self._on_version(next(iter(found), None))
+        return found.revision
 
     async def _watch(self, endpoint: str, *, start_revision: int) -> None:
         """Report changes until the stream ends. Unlike other watches, this one is not resumed elsewhere."""

@@ -197,6 +197,27 @@ async def test_backoff_costs_no_lease_if_a_node_returns_at_the_last_moment(tmp_p
         assert all(lease.is_held for lease in leases)
 
 
+async def test_client_soon_gets_past_the_dead_node_of_a_balancer_and_still_backs_off(tmp_path, monkeypatch, traffic):
+    connect = Connection._connect
+
+    async def refuse_twice(connection, sock) -> None:
+        if traffic.dials.total() <= 2:
+            sock.close()
+            raise ConnectionRefusedError
+        await connect(connection, sock)
+
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        traffic.dials.clear()
+        monkeypatch.setattr(Connection, "_connect", refuse_twice)
+        client = default_client(cluster)
+        await client.put("k", "v", timeout=0.18)
+        await start_service(client)
+        await cluster.kill(1)
+        await asyncio.sleep(15)
+        await traffic.count_for(30)
+        assert traffic.dials.total() <= 36
+
+
 @pytest.mark.parametrize("fault", ["none", "killed", "cut off"])
 async def test_holder_whose_key_is_watched_learns_of_its_deletion(tmp_path, fault):
     async with FaultyCluster(tmp_path) as cluster:

@@ -54,12 +54,15 @@ class DialBackoff:
         self._intervals = 0
         self._started_at = -math.inf
 
-    def is_over(self, now: float, *, patience_s: float, endpoint_count: int) -> bool:
+    def is_over(self, now: float, *, patience_s: float, endpoint_count: int, is_connected: bool) -> bool:
         """Return whether a request with this patience may dial.
 
         A request pauses for at least half its patience at each endpoint. The longest interval is one such round, so any
         number of requests together dial about as often as one of them would.
         """
-        doubled_s = CALLER_PATIENCE_S * 2.0 ** min(self._intervals - 1, _DOUBLINGS_MAX)
+        # A sole endpoint may be a balancer that has yet to notice a dead node. Only another dial gets past that node.
+        has_no_alternative = endpoint_count == 1 and not is_connected
+        first_s = BACKOFF_INITIAL_S / 2 if has_no_alternative else CALLER_PATIENCE_S
+        doubled_s = first_s * 2.0 ** min(self._intervals - 1, _DOUBLINGS_MAX)
         interval_s = endpoint_count * min(doubled_s, patience_s / 2)
         return now >= self._started_at + self._jitter * interval_s

@@ -141,7 +141,12 @@ class Channel:
         return None
 
     def _may_dial(self, patience_s: float) -> bool:
-        return self._backoff.is_over(monotonic(), patience_s=patience_s, endpoint_count=len(self._context.endpoints))
+        return self._backoff.is_over(
+            monotonic(),
+            patience_s=patience_s,
+            endpoint_count=len(self._context.endpoints),
+            is_connected=self._usable() is not None,
+        )
 
     async def _dial_and_record(self) -> Failure | None:
         self._backoff.start_interval(monotonic())

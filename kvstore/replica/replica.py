@@ -399,10 +399,6 @@ class Replica:
         """The retransmission timeout for a round trip from the leader to a quorum; 0 until it is measured."""
         return self._paxos.round_trip_timeout_s
 
-    def is_reachable(self, acceptor_id: AcceptorId) -> bool:
-        """Return whether the link to a peer is up."""
-        return self._router.is_reachable(acceptor_id)
-
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations in effect for undecided slots, in slot order."""
         return self._paxos.configurations()

@@ -81,13 +81,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "deletes a state that another lagging voter needs",
-        Edit(SnapshotFetcher._is_quorum_ahead, "ahead | unreachable", "peers"),
-        test=f"{_SCENARIOS}::test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy[True]",
-    ),
-    Mutant(
-        "keeps its outdated state for a voter that is gone",
-        Edit(SnapshotFetcher._is_quorum_ahead, "ahead | unreachable", "ahead"),
-        test=f"{_SCENARIOS}::test_follower_with_room_for_one_database_recovers_without_the_leader[True]",
+        Edit(SnapshotFetcher._is_quorum_ahead, "(configuration, ahead)", "(configuration, peers)"),
+        test=f"{_SCENARIOS}::test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy[True-True]",
     ),
     Mutant(
         "starts a transfer that garbage leaves no room for",

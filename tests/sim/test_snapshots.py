@@ -301,8 +301,10 @@ def leave_behind(world: World, node: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_leader_lost", [True, False])
-def test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy(is_leader_lost: bool) -> None:
+@pytest.mark.parametrize(("is_leader_lost", "is_third_up"), [(True, True), (False, True), (True, False)])
+def test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy(
+    is_leader_lost: bool, is_third_up: bool
+) -> None:
     """The third node has voted for the newest slots, but has missed some that are in the outdated state."""
     world = start_world(log_slots_max=32, cached_slots_max=4096)
     leader = wait_for_election(world)
@@ -312,30 +314,31 @@ def test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy(is_lead
     leave_available(world.machines[third], MARGIN_BYTES)
     world.restart(third)
     world.run_for(35)  # until no peer retains its log for the snapshot that the third node asked for
-    machine = restart_with_room_for_one_database(world, lagging, state_bytes=leave_behind(world, lagging))
+    state_bytes = leave_behind(world, lagging)
+    if not is_third_up:
+        world.crash(third)
+    machine = restart_with_room_for_one_database(world, lagging, state_bytes=state_bytes)
     world.run_until(lambda: not machine.is_up, within_s=3)
     if is_leader_lost:
         world.crash(leader)
     world.machines[third].disk.volume.clear()
+    if not is_third_up:
+        world.restart(third)
     wait(world, lambda: world.caught_up([lagging, third]) and world.leader() is not None)
-    assert read(world, lagging, b"%d" % KEYS) == b"missed"
-    assert read(world, lagging, b"0") == b"new"
+    assert read(world, third, b"%d" % KEYS) == b"missed"
+    assert read(world, third, b"0") == b"new"
     world.check_histories()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_lost_before_deletion", [True, False])
-def test_follower_with_room_for_one_database_recovers_without_the_leader(is_lost_before_deletion: bool) -> None:
+def test_follower_with_room_for_one_database_recovers_without_the_leader() -> None:
     world = start_world(log_slots_max=32, cached_slots_max=8)
     leader = wait_for_election(world)
     lagging = any_follower(world)
     machine = restart_with_room_for_one_database(world, lagging, state_bytes=leave_behind(world, lagging))
-    if is_lost_before_deletion:
-        world.crash(leader)
     wait(world, lambda: not machine.is_up)
-    if not is_lost_before_deletion:
-        wait(world, lambda: transfers(world) > 1)
-        world.crash(leader)
+    wait(world, lambda: transfers(world) > 1)
+    world.crash(leader)
     wait(world, lambda: machine.is_up)
     assert read(world, lagging, b"0") == b"new"
     world.check_histories()

@@ -357,16 +357,14 @@ class SnapshotFetcher:
         return would_fit and self._is_quorum_ahead(self._replica)
 
     def _is_quorum_ahead(self, replica: Replica) -> bool:
-        """Return whether a quorum without this node seems to have all that its state contains (Safe truncation).
+        """Return whether a quorum without this node has all that its state contains (Safe truncation).
 
-        A peer's offer proves that it does. An unreachable peer is assumed to, because it may never return, and the
-        others then need this node to catch up (Progress).
+        A peer's offer proves that it does. An unreachable peer proves nothing, because it may lag even further.
         """
         configuration = replica.configurations()[-1].configuration
         peers = set(configuration.voters) - {replica.status().acceptor_id}
         ahead = {peer for peer in peers if self._applied_end_at_offer.get(peer) == self._store.applied_end}
-        unreachable = {peer for peer in peers if not replica.is_reachable(peer)}
-        return is_quorum(configuration, ahead | unreachable)
+        return is_quorum(configuration, ahead)
 
     def _on_enough_room(self) -> None:
         if self._lacks_room:

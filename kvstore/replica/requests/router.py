@@ -129,10 +129,6 @@ class Router:
         """Mark a peer as unreachable."""
         self._reachable.pop(acceptor_id, None)
 
-    def is_reachable(self, acceptor_id: AcceptorId) -> bool:
-        """Return whether the link to a peer is up."""
-        return acceptor_id in self._reachable
-
     def dispatch(self, now: float) -> None:
         """Dispatch all requests that are due."""
         self._end_backoff_if_due(now)

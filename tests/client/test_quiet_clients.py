@@ -107,14 +107,27 @@ async def test_idle_service_calls_only_to_check_its_mirror(tmp_path, traffic):
         assert mirror.staleness < 10
 
 
-async def test_busy_process_does_not_take_its_own_delay_for_a_dead_node(tmp_path, traffic):
+@pytest.mark.parametrize(("pass_s", "timeout_s"), [(0.1, 60), (0.3, 60), (0.15, 6)])
+async def test_busy_process_does_not_take_its_own_delay_for_a_dead_node(tmp_path, traffic, pass_s, timeout_s):
     async with FaultyCluster(tmp_path, election_timeout_ms=5000) as cluster:
-        call = asyncio.create_task(default_client(cluster).get("k", serializable=True, timeout=60))
+        call = asyncio.create_task(default_client(cluster).get("k", serializable=True, timeout=timeout_s))
         while not call.done():
-            asyncio.get_running_loop().block(0.1)
+            asyncio.get_running_loop().block(pass_s)
             await asyncio.sleep(0)
         await call
         assert traffic.dials.total() == 1
+
+
+async def test_restart_of_its_node_costs_a_service_one_dial(tmp_path, traffic):
+    async with FaultyCluster(tmp_path) as cluster:
+        node = cluster.followers[0]
+        _mirror, member = await start_service(cluster.client(node, cluster.leader))
+        traffic.dials.clear()
+        await cluster.kill(node)
+        await cluster.restart(node)
+        await asyncio.sleep(11)
+        assert member.is_held
+        assert traffic.dials == {cluster.endpoint(cluster.leader): 1}
 
 
 async def test_many_holders_share_one_connection_and_leave_no_stream(tmp_path, traffic):

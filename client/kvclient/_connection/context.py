@@ -181,6 +181,11 @@ class ClientContext:
         """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
+    def on_moved(self, *, old: str, new: str) -> None:
+        """Let new requests follow a watch that has left their endpoint, so that one new connection serves them all."""
+        if self.preferred_endpoint == old:
+            self.preferred_endpoint = new
+
     def new_failover(self) -> Failover:
         """Return the failover for a new request, which starts at `preferred_endpoint`."""
         if not self._failover_order:

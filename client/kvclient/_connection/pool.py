@@ -3,7 +3,7 @@
 import asyncio
 import math
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -94,7 +94,7 @@ class Channel:
                     return self._last_failure
                 self._dialing = start_task(self._dial_and_record())
             dialing = self._dialing
-            await _wait_in_ticks([dialing], timeout_at - monotonic(), deadline=deadline)
+            await wait_in_ticks([dialing], timeout_at - monotonic(), deadline=deadline)
             failure = dialing.result() if dialing.done() and not dialing.cancelled() else None
             if failure is not None:
                 return failure
@@ -183,7 +183,7 @@ class Channel:
             self.connections.append(attempts[-1])
             handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
             timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
-            await _wait_in_ticks(handshakes, timeout_s)
+            await wait_in_ticks(handshakes, timeout_s)
             if winner := self._usable():
                 self._last_address = winner.address
                 for connection in self.connections:
@@ -263,13 +263,14 @@ class ConnectionPool:
         Raises:
             ClientClosed: If the pool is closed.
         """
+        deadline = monotonic() + timeout_s
         connect_timeout_s = timeout_s
+        login_deadline = deadline
         if can_fail_over:
             connect_timeout_s = self.context.connect_timeout_s
-            timeout_s = min(timeout_s, self.context.login_wait_s)
+            login_deadline = min(deadline, monotonic() + self.context.login_wait_s)
         else:
             patience_s = 0.0  # a question about one endpoint is not answered from memory
-        deadline = monotonic() + timeout_s
         while True:
             connection = await self._connect(endpoint, connect_timeout_s, deadline=deadline, patience_s=patience_s)
             if isinstance(connection, Failure):
@@ -281,7 +282,7 @@ class ConnectionPool:
                 stream = connection.open(PATHS["Auth/Authenticate"], REQUIRE_LEADER, is_safe_to_retry=True)
                 self._login = start_task(self._log_in(stream, endpoint))
             login = self._login  # shared by all calls, and independent of their deadlines
-            await asyncio.wait([login], timeout=deadline - monotonic())
+            await asyncio.wait([login], timeout=login_deadline - monotonic())
             if not login.done():
                 message = "timed out logging in"
                 return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CONNECT_TIMEOUT)
@@ -362,8 +363,12 @@ class ConnectionPool:
         return None
 
 
-async def _wait_in_ticks(
-    futures: "Sequence[asyncio.Future[Any]]", timeout_s: float, *, deadline: float = math.inf
+async def wait_in_ticks(
+    futures: "Collection[asyncio.Future[Any]]",
+    timeout_s: float,
+    *,
+    deadline: float = math.inf,
+    tick_s: float = CONNECT_TIMEOUT_MIN_S,
 ) -> None:
     """Wait for the first of `futures`, without counting the time by which the event loop runs late.
 
@@ -371,11 +376,11 @@ async def _wait_in_ticks(
     become busier still.
     """
     while timeout_s > 0 and monotonic() < deadline:
-        tick_s = min(CONNECT_TIMEOUT_MIN_S, timeout_s, deadline - monotonic())
-        finished, _ = await asyncio.wait(futures, timeout=tick_s, return_when=asyncio.FIRST_COMPLETED)
+        wait_s = min(tick_s, timeout_s, deadline - monotonic())
+        finished, _ = await asyncio.wait(futures, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
         if finished:
             return
-        timeout_s -= tick_s
+        timeout_s -= wait_s
 
 
 def _look_up(endpoint: str) -> list[tuple[int, Any]]:

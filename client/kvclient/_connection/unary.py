@@ -13,8 +13,8 @@ from kvclient._connection.calls import REQUIRE_LEADER, Call
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
-from kvclient._connection.grpc import Metadata, Stream
-from kvclient._connection.pool import ConnectionPool, timeout_header
+from kvclient._connection.grpc import LIVENESS_TICK_S, Metadata, Stream
+from kvclient._connection.pool import ConnectionPool, timeout_header, wait_in_ticks
 from kvclient._connection.retry import Failure, is_stale_token
 from kvclient.errors import Code
 
@@ -110,10 +110,11 @@ class UnaryCall(Generic[T]):
         return attempt.result()
 
     async def _wait_for_attempts(self, timeout_s: float) -> "set[asyncio.Task[Answer[T] | Failure]]":
-        """Return the first attempts to finish, or none after the timeout, which a moving message extends."""
+        """Return the attempts that end first, or none after a timeout that a moving message or a busy loop extends."""
         wait_s = timeout_s
         while wait_s > 0:
-            finished, _ = await asyncio.wait(self._hedged_attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+            await wait_in_ticks(self._hedged_attempts, wait_s, tick_s=LIVENESS_TICK_S)
+            finished = {attempt for attempt in self._hedged_attempts if attempt.done()}
             if finished:
                 return finished
             advanced_at = max((stream.advanced_at for stream in self._streams), default=-math.inf)

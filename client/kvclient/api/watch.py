@@ -303,6 +303,8 @@ class _WatchTask:
                 request = Request.STREAM if cursor.is_created else Request.READ
                 left_s = self._cap_to_create_deadline(math.inf)
                 pause_s = self._failover.on_failure(failure, request, left_s=left_s, patience_s=self._patience_s)
+                if was_accepted:
+                    self._connections.context.on_moved(old=endpoint, new=self._failover.endpoint)
                 await self._connections.pool().pause(pause_s, self._failover)
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive

@@ -25,6 +25,12 @@ QUOTA_BYTES = 6 << 20
 BACKUP_BYTES_PER_S = 32 << 20
 
 
+@pytest.fixture(autouse=True)
+def short_link_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the follower would catch up without a snapshot, from the Accepts that the leader has queued for it."""
+    monkeypatch.setattr("kvstore.peers.transport.transport._QUEUE_BYTES_MAX", 1 << 20)
+
+
 class BlockingExecutor(ThreadPoolExecutor):
     """Stops the virtual clock during each job, so that the speed of a transfer does not depend on the machine."""
 
@@ -81,6 +87,7 @@ async def back_up_repeatedly(node: Node) -> None:
 
 
 async def check_volumes(directory: Path, **workload) -> None:
+    """Do not mark callers with `needs("mount")`, which would put them on the real clock."""
     asyncio.get_running_loop().set_default_executor(BlockingExecutor())
     with ExitStack() as volumes:
         for node_id in (1, 2, 3):
@@ -98,19 +105,20 @@ async def check_volumes(directory: Path, **workload) -> None:
 
             await writer.write(quotas=1.5)
             await cluster.kill(follower)
+            missed_slot = cluster.node(cluster.leader).store.applied_end
             await writer.write_until_done(asyncio.create_task(back_up_repeatedly(cluster.node(cluster.leader))))
+            peers = [cluster.node(node_id) for node_id in (1, 2, 3) if node_id != follower]
+            await until(lambda: all(peer.replica.status().first_slot > missed_slot for peer in peers))
             await writer.write_until_done(asyncio.create_task(take_back_follower()))
             await cluster.settled()
 
 
 @pytest.mark.slow
-@pytest.mark.needs("mount")
 async def test_rows_of_just_over_half_a_page(tmp_path: Path) -> None:
     await check_volumes(tmp_path, key_bytes=10, value_bytes=8300, share=0.3, order="random")
 
 
 @pytest.mark.slow
-@pytest.mark.needs("mount")
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("seed", seeds([0], "generated"))
 async def test_generated_rewriting(tmp_path: Path, seed: int, order: str) -> None:

@@ -20,7 +20,7 @@ PROGRAMS = {
     "kv-cluster": cluster.cli,
     "kv-sim": kv_sim,
 }
-SAMPLES = {"--faults": ("crash", "loss"), "--nodes": ("3", "5"), "--plan": ("1", "2")}
+SAMPLES = {"--change": ("2", "3"), "--faults": ("crash", "loss"), "--nodes": ("3", "5"), "--plan": ("1", "2")}
 
 
 def list_options(name: str, command: click.Command) -> Iterator[object]:

@@ -38,8 +38,10 @@ def _select(key: bytes, *, prefix: bool) -> bytes:
     return selected
 
 
-def _parse_revisions(text: str) -> list[int]:
-    return [click.IntRange(2, INT64_MAX)(part) for part in text.split(",")]  # revision 1 is the empty store
+def _parse_revisions(_ctx: click.Context, _param: click.Parameter, lists: tuple[str, ...]) -> list[int] | None:
+    """Join the comma-separated lists of a repeated option. Return None if it is not given."""
+    parse = click.IntRange(2, INT64_MAX)  # revision 1 is the empty store
+    return [parse(part) for text in lists for part in text.split(",")] or None
 
 
 @click.command()
@@ -136,8 +138,8 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 @click.option("--to", type=parse_moment, metavar="MOMENT", help="The moment whose values to restore.")
 @click.option(
     "--change",
-    "change_lists",
-    type=_parse_revisions,
+    "changes",
+    callback=_parse_revisions,
     multiple=True,
     metavar="REVISION,...",
     help="Undo only what these revisions wrote.",
@@ -154,7 +156,7 @@ def rollback(
     *,
     prefix: bool,
     to: Moment | None,
-    change_lists: tuple[list[int], ...],
+    changes: list[int] | None,
     yes: bool,
     dry_run: bool,
     show_values: bool,
@@ -183,7 +185,6 @@ def rollback(
     """
     key = _select(key, prefix=prefix)
     check_prefix(key, allows_all=allows_all)
-    changes = [revision for revisions in change_lists for revision in revisions] or None
     if to is not None and changes:
         raise click.UsageError("--to and --change are mutually exclusive")
     client = settings.connect()

@@ -40,9 +40,10 @@ def list_options(name: str, command: click.Command) -> Iterator[object]:
 def test_repeating_a_list_flag_extends_the_list(command: click.Command, option: click.Option) -> None:
     flag = option.opts[0]
     first, second = SAMPLES.get(flag, ("a:1", "b:2"))
+    operands = {kv_client.name: ["status"], "rollback": ["key"]}.get(command.name, [])
 
     def parse(*arguments: str) -> str:
-        context = command.make_context("program", [*arguments, *(["status"] if command is kv_client else [])])
+        context = command.make_context("program", [*arguments, *operands])
         value = context.params[option.name]
         return ",".join(map(str, value)) if isinstance(value, tuple) else value
 

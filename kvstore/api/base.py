@@ -42,10 +42,11 @@ _Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]  # what to cancel, i
 
 
 class Deadlines:
-    """Timeouts for many concurrent calls, served by one periodic timer.
+    """Timeouts for many concurrent calls, served by one timer.
 
     An `asyncio.timeout` per call, with a second timer to extend it, would cost a lone get about a tenth more CPU time.
-    The price of the shared timer is that a call may time out up to `DEADLINE_CHECK_S` late.
+    The price of the shared timer is that a call may time out up to `DEADLINE_CHECK_S` late. The timer fires that
+    often only while a call is near its timeout: some renewal is always waiting on a node with many idle clients.
 
     `timeout_s` is the server's own limit. It does not apply while `is_busy`, nor for `_BUSY_GRACE_S` afterwards.
     `is_busy` returns whether the node is in the middle of applying a slow write, which delays other calls.
@@ -53,10 +54,12 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._timeout_s = timeout_s
+        self._unchecked_s = timeout_s - _BUSY_GRACE_S  # from this age of a call, `is_busy` can extend its timeout
         self._is_busy = is_busy
         self._busy_until = 0.0
         self._running: dict[object, _Wait] = {}  # by `_Deadline` or future
-        self._is_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._check_at = math.inf
 
     async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
         """Await `awaitable` within `limit`."""
@@ -81,10 +84,20 @@ class Deadlines:
 
     def _start(self, key: object, future: asyncio.Future[Any], context: Context) -> None:
         loop = future.get_loop()
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
-        self._running[key] = (future, loop.time(), context.timeout_s * _CLIENT_TIMEOUT_FRACTION)
+        now = loop.time()
+        client_timeout_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
+        self._running[key] = (future, now, client_timeout_s)
+        self._schedule_check(loop, now, now + min(client_timeout_s, self._unchecked_s))
+
+    def _schedule_check(self, loop: asyncio.AbstractEventLoop, now: float, due_at: float) -> None:
+        """Make the timer fire by `due_at`, but no sooner than `DEADLINE_CHECK_S` from now."""
+        check_at = max(due_at, now + DEADLINE_CHECK_S)
+        if check_at >= self._check_at:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._check_at = check_at
+        self._timer = loop.call_at(check_at, self._cancel_expired, loop)
 
     def _forget(self, key: object) -> None:
         self._running.pop(key, None)
@@ -94,13 +107,16 @@ class Deadlines:
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
         timeout_s = math.inf if now < self._busy_until else self._timeout_s
+        next_due_at = math.inf
         for key, (future, since, client_timeout_s) in self._running.copy().items():
             if now - since >= timeout_s or now - since >= client_timeout_s:
                 del self._running[key]
                 future.cancel()
-        self._is_scheduled = bool(self._running)
-        if self._running:
-            loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
+            else:
+                next_due_at = min(next_due_at, since + client_timeout_s, since + self._unchecked_s)
+        self._timer = None
+        self._check_at = math.inf
+        self._schedule_check(loop, now, next_due_at)
 
 
 class _Deadline:

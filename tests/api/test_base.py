@@ -41,6 +41,36 @@ async def test_deadline_passes_results_and_errors_through():
         await deadlines.wait(fail(), Context(60))
 
 
+@pytest.mark.parametrize("timeouts_s", list(itertools.permutations([0.1, 1, 60])))
+async def test_calls_time_out_on_time_in_whatever_order_they_began(timeouts_s):
+    deadlines = Deadlines(3)
+    loop = asyncio.get_running_loop()
+
+    async def time_call(timeout_s: float) -> float:
+        started_at = loop.time()
+        with pytest.raises(TimedOut):
+            await deadlines.wait(asyncio.Event().wait(), Context(timeout_s))
+        return loop.time() - started_at
+
+    expected_s = [min(timeout_s, 3) for timeout_s in timeouts_s]
+    assert await asyncio.gather(*map(time_call, timeouts_s)) == pytest.approx(expected_s, abs=0.06)
+
+
+async def test_calls_far_from_their_timeout_do_not_wake_the_node():
+    checks = []
+    deadlines = Deadlines(7, is_busy=lambda: checks.append(None))
+    for _ in range(100):
+        await deadlines.wait(asyncio.sleep(0.1), Context(60))
+    assert len(checks) <= 2
+
+
+async def test_long_apply_that_ends_just_before_the_server_timeout_extends_it():
+    loop = asyncio.get_running_loop()
+    applied_at = loop.time() + 6
+    deadlines = Deadlines(7, is_busy=lambda: loop.time() < applied_at)
+    assert await deadlines.wait(asyncio.sleep(7.5, "done"), Context(60)) == "done"
+
+
 async def test_deadlines_are_independent():
     deadlines = Deadlines(60)
     tasks = [

@@ -48,6 +48,9 @@ def _summarize(data: Json) -> Iterator[Row]:
     texts = ["; ".join(_format("{:,}", count) for count in counts) for counts in losses]
     yield _compare("Leases lost in a kill; a pause; a rolling restart; an outage", texts, *map(sum, losses))
 
+    early = [_read(trial, "start", "lost_leases") for trial in trials]
+    yield _compare("Leases lost while all start", [_format("{:,}", count) for count in early], *early)
+
     yield Row("The load's highest CPU use and delay", " vs ".join(map(_describe_load, trials)))
 
 

@@ -328,7 +328,9 @@ class SnapshotFetcher:
         assert self._summary is not None
         room_bytes = self._room_bytes
         # If the download ran out of room although the snapshot seems to fit, wait for more room than there is now.
-        needed_bytes = self._summary.size_bytes + (room_bytes if room_bytes >= self._summary.size_bytes else 0)
+        needed_bytes = self._summary.size_bytes
+        if room_bytes >= needed_bytes:
+            needed_bytes += room_bytes
         if self._should_delete_state(self._summary.size_bytes):
             raise StateInTheWay(f"a snapshot of {self._summary.size_bytes} bytes does not fit beside it")
         reason = (
@@ -360,6 +362,7 @@ class SnapshotFetcher:
         """Return whether a quorum without this node has all that its state contains (Safe truncation).
 
         A peer's offer proves that it does. An unreachable peer proves nothing, because it may lag even further.
+        Only the newest configuration counts: a voter that it has removed would never make an offer.
         """
         configuration = replica.configurations()[-1].configuration
         peers = set(configuration.voters) - {replica.status().acceptor_id}

@@ -202,7 +202,8 @@ class LeaseManager:
 
     def receive(self, sender: AcceptorId, message: RenewLeases) -> None:
         """Queue a follower's renewals, or reject them if this node is overloaded or not the leader."""
-        if not self._paxos.is_leader or not self._enqueue(sender, message):
+        is_queued = self._paxos.is_leader and self._enqueue(sender, message)
+        if not is_queued:
             self._send(sender, RenewLeasesReply(message.message_id, {}))
 
     def on_leadership_changed(self, now: float) -> None:
@@ -228,23 +229,30 @@ class LeaseManager:
         has_unapplied_batches = bool(self._proposals.in_flight) or self._applier.has_backlog
         is_uncounted = self._stopwatch.started_ms == -inf or has_unapplied_batches
         is_replaying = self._store.applied_end < downtime.batches_end
-        return is_replaying or (leases.count > 0 and (is_uncounted or leases.earliest_expiry_ms <= leases.clock.now_ms))
+        if is_replaying:
+            return True
+        if not leases.count:
+            return False
+        return is_uncounted or leases.earliest_expiry_ms <= leases.clock.now_ms
 
     def next_proposal_at(self) -> float:
         """Return when a leader that has room for a proposal must call `propose_due`."""
         if self._in_flight is not None:
             return inf
         renew_at = _batch_due_at(self._queued_count, has_urgent=self._has_urgent, previous_at=self._renewed_at)
-        return min(renew_at, self._next_tick_at(), self._next_expiry_at()) if self._store.leases.count else renew_at
+        if not self._store.leases.count:
+            return renew_at
+        return min(renew_at, self._next_tick_at(), self._next_expiry_at())
 
     def propose_due(self, now: float) -> None:
         """Propose the queued renewals and the due expiries or, if the clock needs a tick, an empty batch."""
         received: list[_ReceivedRenewal] = []
         renew: dict[int, None] = {}
         while self._queued and len(renew) < _RENEWALS_MAX:
-            received.append(self._queued.popleft())
-            self._queued_count -= len(received[-1].lease_ids)
-            renew |= dict.fromkeys(received[-1].lease_ids)
+            renewal = self._queued.popleft()
+            self._queued_count -= len(renewal.lease_ids)
+            received.append(renewal)
+            renew |= dict.fromkeys(renewal.lease_ids)
         received += self._take_repeated(renew)
         self._has_urgent = bool(self._queued)  # renewals that did not fit into this batch must not wait again
         if renew:
@@ -259,11 +267,20 @@ class LeaseManager:
 
     def send_replies(self) -> None:
         """Answer the renewals that are decided. Call this after applying."""
-        if self._in_flight is not None and (slot := self._in_flight[0].decided_in) is not None:
-            self._decided.append((slot, self._reply(self._in_flight[1], is_applied=slot < self._store.applied_end)))
-            self._in_flight = None
-        while self._decided and self._decided[0][0] < self._store.applied_end:
-            self._reply(self._decided.popleft()[1], is_applied=True)
+        if self._in_flight is not None:
+            batch, received = self._in_flight
+            slot = batch.decided_in
+            if slot is not None:
+                unanswered = self._reply(received, is_applied=slot < self._store.applied_end)
+                self._decided.append((slot, unanswered))
+                self._in_flight = None
+
+        while self._decided:
+            slot, unanswered = self._decided[0]
+            if slot >= self._store.applied_end:
+                break
+            self._decided.popleft()
+            self._reply(unanswered, is_applied=True)
 
     def _enqueue(self, sender: AcceptorId, message: RenewLeases) -> bool:
         if self._queued_count >= self._config.pending_requests_max:

@@ -123,7 +123,7 @@ async def run_node(
                 yield RunningNode(node, methods, serving, divergence)
             # Clients are still served while they are being shed, which needs a trusted state.
             if supervisor.is_state_trusted:
-                await frontend.shed_clients(within_s=_SHED_MAX_S)
+                await frontend.shed_clients(within_s=_SHED_MAX_S, is_futile=lambda: replica.health.is_cluster_stopping)
             await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))  # the last requests still need the loop
         finally:
             node.stop()

@@ -10,6 +10,7 @@ from typing import Final
 
 from kvstore.api import concurrency
 from kvstore.api.concurrency import WaitQueues
+from kvstore.api.frontend import Frontend
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.requests.leases import LeaseManager, Renewals
 from kvstore.replica.requests.stopwatch import Stopwatch
@@ -173,6 +174,11 @@ MUTANTS: Final = (
         "makes a loop of renewals wait for shared slots",
         Edit(LeaseManager._enqueue, "message.is_urgent", "False"),
         test="tests/server/test_fleet.py::test_loop_of_renewals_does_not_wait_for_the_slots_of_a_fleet",
+    ),
+    Mutant(
+        "keeps the lease clock going while the last node sends its clients away",
+        Edit(Frontend.shed_clients, "if is_futile():", "if False:"),
+        test="tests/server/test_fleet.py::test_stop_of_all_nodes_does_not_use_up_leases[1]",
     ),
     Mutant("does not retry renewals", Edit(Renewals._requeue, "lease_ids & self._waiting.keys()", "()")),
     # Attached keys

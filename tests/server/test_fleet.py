@@ -3,7 +3,8 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -126,3 +127,15 @@ async def test_fleet_counts_and_replaces_a_lost_lease(virtual_cluster: VirtualCl
         await virtual_cluster.client().revoke_lease(leases.all()[0].id)
         await fleet.wait_renewed()
         assert (fleet.lost_leases, leases.count) == (1, 3)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_stop_of_all_nodes_does_not_use_up_leases(tmp_path: Path, nodes: int) -> None:
+    """A client that is sent away has nowhere to renew, so the lease clock must stop soon after the first one is."""
+    async with VirtualCluster(tmp_path, nodes=nodes) as cluster, AsyncExitStack() as connections:
+        await asyncio.gather(*(connections.enter_async_context(connect(each)) for each in cluster.endpoints * 200))
+        await until(lambda: all(cluster.frontend(node_id).connections >= 200 for node_id in cluster.node_ids))
+
+        started_at = time.monotonic()
+        await cluster.terminate(*cluster.node_ids)
+        assert time.monotonic() - started_at < 0.5

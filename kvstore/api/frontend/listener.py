@@ -300,11 +300,14 @@ class Frontend:
             dispatcher.methods = self._always_served
             dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()
 
-    async def shed_clients(self, *, within_s: float) -> None:
+    async def shed_clients(self, *, within_s: float, is_futile: Callable[[], bool]) -> None:
         """Refuse new connections, and send the clients to other nodes one by one, while serving the rest.
 
         If thousands left at once, they would wait for each other at the other nodes, unable to renew their leases. The
         newest go last: in a rolling restart they have just come from the previous node, and may not have renewed yet.
+
+        Return early once `is_futile` says that no other node will serve the clients. The leases of those that have left
+        would run out while this node keeps the lease clock going.
         """
         self._health.close()
         await self._listener.stop_accepting()
@@ -314,6 +317,8 @@ class Frontend:
         for client in clients:
             if due_at > loop.time() + _DRAIN_POLL_S:
                 await asyncio.sleep(due_at - loop.time())
+            if is_futile():
+                return
             client.drain()
             due_at += min(_SHED_INTERVAL_S, within_s / len(clients))
 

@@ -165,6 +165,14 @@ class Health:
         """Whether the latest leader, by its own report, counts as a working voter."""
         return judge(MemberState.decode(self._leader_context).impairments).votes
 
+    @property
+    def is_cluster_stopping(self) -> bool:
+        """Whether the leader reports that it is stopping, and that no healthy quorum remains."""
+        if self._paxos.leader is None:  # a successor may be about to take over
+            return False
+        leader = MemberState.decode(self._leader_context)
+        return Impairment.STOPPING in leader.impairments and leader.lacks_healthy_quorum
+
     def check_disk(self, now: float, *, syncing_since: float, checkpointing_since: float, is_backlogged: bool) -> None:
         """Look for stalls, given when the log's sync and the state's checkpoint began (inf if none is under way)."""
         limit_s = self._timeout_s + self._routine_wait_s()

@@ -134,11 +134,12 @@ class Backend(StateBackend, Protocol):
     def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
         """Renew leases through the leader. Each then lasts at least its TTL from the start of this call.
 
-        Unless it `is_urgent`, the renewal may wait briefly to share a slot with others.
+        Unless `is_urgent` is set, the renewal may wait briefly to share a slot with other renewals.
 
         Returns:
-            The TTL in seconds by lease id, or -1 for a lease that does not exist. It has at least one lease, but omits
-            those whose outcome takes longer, as when their revocation may be waiting to be applied. Ask again for them.
+            The TTL in seconds by lease id, or -1 for a lease that does not exist. The result has at least one lease.
+            It omits a lease whose outcome is not known yet, for example because a revocation may be waiting to be
+            applied. Call this method again for the omitted leases.
         """
 
     async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:

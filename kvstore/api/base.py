@@ -38,18 +38,22 @@ _GC_STEP_ROWS: Final = 1000
 _GC_RETRY_S: Final = 0.02
 
 T = TypeVar("T")
-_Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]  # what to cancel, its start, and its client's timeout
+_Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]
+"""The task or future to cancel, the loop time at which its wait started, and the client's timeout in seconds."""
 
 
 class Deadlines:
     """Timeouts for many concurrent calls, served by one timer.
 
-    An `asyncio.timeout` per call, with a second timer to extend it, would cost a lone get about a tenth more CPU time.
-    The price of the shared timer is that a call may time out up to `DEADLINE_CHECK_S` late. The timer fires that
-    often only while a call is near its timeout: some renewal is always waiting on a node with many idle clients.
+    The alternative is an `asyncio.timeout` for each call, and a second timer to extend that timeout. A single get would
+    then need about 10 % more CPU time. With the shared timer, a call may time out up to `DEADLINE_CHECK_S` late.
 
-    `timeout_s` is the server's own limit. It does not apply while `is_busy`, nor for `_BUSY_GRACE_S` afterwards.
-    `is_busy` returns whether the node is in the middle of applying a slow write, which delays other calls.
+    The timer fires at that interval only while a call is near its deadline. Otherwise it would fire constantly on a
+    node with many idle clients, where some lease renewal is always waiting.
+
+    Args:
+        timeout_s: The server's own timeout. It is suspended while the node is busy, and for `_BUSY_GRACE_S` afterwards.
+        is_busy: Returns whether the node is in the middle of applying a slow write, which delays other calls.
     """
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
@@ -62,14 +66,14 @@ class Deadlines:
         self._check_at = math.inf
 
     async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
-        """Await `awaitable` within `limit`."""
+        """Return the result of `awaitable`, or raise `TimedOut` at the call's deadline."""
         with self.limit(context):
             return await awaitable
 
     def limit(self, context: Context) -> AbstractContextManager[None]:
-        """Interrupt a `with` block at the server's timeout, or just before the client's.
+        """Interrupt a `with` block at the call's deadline: the server's timeout, or just before the client's timeout.
 
-        That raises `TimedOut`, unless the block converts its cancellation to another error.
+        The `with` statement then raises `TimedOut`, unless the block converts its cancellation to another error.
         """
         task = asyncio.current_task()
         assert task is not None, "must be called from a task"
@@ -78,7 +82,7 @@ class Deadlines:
         return deadline
 
     def limit_future(self, future: asyncio.Future[Any], context: Context) -> None:
-        """Cancel `future` when `limit` would interrupt a wait for it."""
+        """Cancel `future` if it is still pending at the call's deadline."""
         self._start(future, future, context)
         future.add_done_callback(self._forget)
 
@@ -106,37 +110,43 @@ class Deadlines:
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
-        timeout_s = math.inf if now < self._busy_until else self._timeout_s
+        server_timeout_s = math.inf if now < self._busy_until else self._timeout_s
+
         next_due_at = math.inf
-        for key, (future, since, client_timeout_s) in self._running.copy().items():
-            if now - since >= timeout_s or now - since >= client_timeout_s:
+        for key, (future, started_at, client_timeout_s) in self._running.copy().items():
+            waited_s = now - started_at
+            if waited_s >= server_timeout_s or waited_s >= client_timeout_s:
                 del self._running[key]
                 future.cancel()
             else:
-                next_due_at = min(next_due_at, since + client_timeout_s, since + self._unchecked_s)
+                next_due_at = min(next_due_at, started_at + client_timeout_s, started_at + self._unchecked_s)
+
         self._timer = None
         self._check_at = math.inf
         self._schedule_check(loop, now, next_due_at)
 
 
 class _Deadline:
+    """The context manager that `Deadlines.limit` returns. It turns a cancellation at the deadline into `TimedOut`."""
+
     def __init__(self, running: dict[object, _Wait], task: asyncio.Task[object], context: Context) -> None:
         self._running = running
         self.task = task
         self.context = context
 
     def __enter__(self) -> None:
-        self._cancelling = self.task.cancelling()
+        self._cancellations_at_entry = self.task.cancelling()
         self._started_at = time.perf_counter()
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         self.context.consensus_s += time.perf_counter() - self._started_at
-        if self in self._running:  # it has not expired
+        if self in self._running:  # the deadline has not expired
             del self._running[self]
             return
         # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
         cancellations = self.task.uncancel()
-        if cancellations <= self._cancelling and kind is asyncio.CancelledError:
+        is_cancelled_from_outside = cancellations > self._cancellations_at_entry
+        if kind is asyncio.CancelledError and not is_cancelled_from_outside:
             raise TimedOut from None
 
 
@@ -256,6 +266,7 @@ class Service:
         wait_s = min(self._backend.status().election_grace_s, context.timeout_s / 2)
         if context.fails_fast or wait_s <= 0:  # a client can ask not to wait, with "kvstore-fail-fast" metadata
             raise NoLeader
+
         started_at = time.perf_counter()
         changed = asyncio.Event()
         stop_watching = self._backend.add_leader_listener(changed.set)
@@ -278,7 +289,7 @@ class Service:
         at nothing but the request, may come earlier.
 
         Raises:
-            ApiError: If access is denied, or this node cannot catch up to make sure of that.
+            ApiError: If access is denied, or this node cannot catch up with the leader to confirm a denial.
         """
         auth = self._backend.store.auth
         if auth.is_enabled and not auth.permits(context.principal, request):
@@ -326,8 +337,8 @@ class Service:
     def may_read_stale(self, context: Context) -> bool:
         """Return whether a serializable read may skip `wait_for_read_index`.
 
-        A crash can leave the state older than one that this node has served, so after each start, reads wait until
-        it has caught up once, as in etcd. The node's own probes need not, since they return no data.
+        After a crash, the local state can be older than a state that this node has already served. So after each
+        start, reads wait until the node has caught up once, as in etcd. Probes return no data, and need not wait.
         """
         return self._backend.has_caught_up or context.principal == INTERNAL_PRINCIPAL
 
@@ -372,7 +383,7 @@ class Service:
             await asyncio.sleep(_GC_RETRY_S)
 
     async def _build_response(self, build: Callable[[], ResponseT], context: Context) -> ResponseT:
-        """Return the result of `build` with a header. If it is large and there is no room, wait and build it again."""
+        """Return the result of `build` with a header. If memory is short, a large response is built again later."""
 
         def steps() -> Resumable[ResponseT]:
             self._check_policy(context)

@@ -44,7 +44,8 @@ class CallerMetrics(Collector):
         """Yield the current values."""
         scheduler = self._scheduler
         previous = self._previous
-        current = self._previous = {(usage.name, usage.kind): usage for usage in scheduler.callers()}
+        current: dict[tuple[str, str], CallerUsage] = {(usage.name, usage.kind): usage for usage in scheduler.callers()}
+        self._previous = current
 
         def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:
             def rank(labels: tuple[str, str]) -> tuple[float, float]:

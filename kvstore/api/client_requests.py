@@ -117,11 +117,13 @@ class ClientRequests:
             return [await futures[write] for write in writes]
         except (Overloaded, asyncio.CancelledError) as error:
             self.failed_writes += len(entries)
-            unproposed = list(map(pipeline.cancel, reversed(writes)))
+            unproposed = [pipeline.cancel(write) for write in reversed(writes)]
             if isinstance(error, Overloaded):
                 raise TooManyRequests from None
             if all(unproposed):
-                raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
+                if self.replica.status().leader is None:
+                    raise NoLeader from None
+                raise NotProposed from None
             raise
         finally:
             for write in writes:
@@ -151,9 +153,10 @@ class ClientRequests:
             self.replica.writes.detach(session)
 
     def withdraw_write(self, session: int, sequence: int) -> bool:
-        """Cancel the session's write number `sequence` if it was never proposed, and return whether that is so."""
+        """Withdraw the session's write number `sequence` if it was never proposed. Return whether it was withdrawn."""
         is_withdrawn = self.replica.writes.withdraw(session, sequence)
-        self.failed_writes += is_withdrawn
+        if is_withdrawn:
+            self.failed_writes += 1
         return is_withdrawn
 
     async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
@@ -177,13 +180,14 @@ class ClientRequests:
         """
         if self.cannot_apply:
             raise CannotApply(self.cannot_apply)
-        await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
+        request_id = self._start_request(self.replica.read)
+        await self._reads.wait(request_id, cancel=self.replica.cancel_read)
         self.has_caught_up = True
 
     def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
-        """Renew leases. The result has the TTL in seconds of at least one of them, or -1 if it does not exist.
+        """Renew leases. The result is described at `Backend.keep_alive`.
 
-        Renewals are most of what a node with many clients does, so this returns a future, which needs no task.
+        A node with many clients mostly serves renewals. This method returns a future, so that they need no task.
 
         Raises:
             TooManyRequests: If the node is overloaded.
@@ -195,7 +199,8 @@ class ClientRequests:
             raise TooManyRequests from None
         if self.replica.renewals_due_at < was_due_at:
             self._wake_loop(1)
-        renewed = self._renewals[request_id] = asyncio.get_running_loop().create_future()
+        renewed = asyncio.get_running_loop().create_future()
+        self._renewals[request_id] = renewed
         renewed.add_done_callback(partial(self._forget_renewal, request_id))
         return renewed
 

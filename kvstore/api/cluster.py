@@ -80,7 +80,7 @@ class ClusterService(Service):
         self._scheme = peer_scheme
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
-        """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
+        """List members by id. A member has no name until it publishes one, and etcdctl shows it as unstarted."""
         if request.linearizable:
             await self.wait_for_read_index(context)
         elif self._may_lack_names():
@@ -89,6 +89,7 @@ class ClusterService(Service):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self.wait_for_read_index(replace(context, timeout_s=timeout_s))
             self._check_policy(context)  # a denial must not be suppressed
+
         if request.with_details:
             members = await self._detailed_members(context)
         else:
@@ -105,27 +106,31 @@ class ClusterService(Service):
         if request.ID > NODE_ID_MAX:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_ID_MAX}")
         members = await self._change(AddMember(address, request.isLearner, NodeId(request.ID)), context)
-        added = next((member for member in members if f"{self._scheme}://{address}" in member.peerURLs), None)
+        peer_url = f"{self._scheme}://{address}"
+        added = next((member for member in members if peer_url in member.peerURLs), None)
         return self._fill_header(MemberAddResponse(member=added, members=members))
 
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
         """Remove a member. Its node exits, after transferring leadership if it is the leader."""
-        members = await self._change(RemoveMember(_parse_member_id(request.ID, context)), context)
+        node_id = _parse_member_id(request.ID, context)
+        members = await self._change(RemoveMember(node_id), context)
         return self._fill_header(MemberRemoveResponse(members=members))
 
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
-        members = await self._change(UpdateMember(_parse_member_id(request.ID, context), address), context)
+        node_id = _parse_member_id(request.ID, context)
+        members = await self._change(UpdateMember(node_id, address), context)
         return self._fill_header(MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
         """Turn a learner that has caught up into a voter."""
-        members = await self._change(PromoteMember(_parse_member_id(request.ID, context)), context)
+        node_id = _parse_member_id(request.ID, context)
+        members = await self._change(PromoteMember(node_id), context)
         return self._fill_header(MemberPromoteResponse(members=members))
 
     async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
-        """Raise the cluster version to the newest that any member supports, or say which members do not."""
+        """Raise the cluster version to the newest that any member supports. A refusal names the older members."""
         listed = await self._carry_out(ListMembers(), context)
         newest = max(progress.version for progress in listed.progress)
         raised = await self._carry_out(RaiseVersion(newest), context)
@@ -133,11 +138,12 @@ class ClusterService(Service):
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
-        return self._members((await self._carry_out(change, context)).configuration)
+        outcome = await self._carry_out(change, context)
+        return self._members(outcome.configuration)
 
     async def _carry_out(self, change: Change, context: Context) -> ChangeOutcome:
-        # A write's permissions are checked when it is applied. Those of a membership change are checked only here, so
-        # this node's users and roles must be up to date.
+        # A write is authorized again when it is applied. A membership change is authorized only here, so this node's
+        # users and roles must be up to date.
         await self.wait_for_read_index(context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         refusal = outcome.refusal
@@ -162,6 +168,7 @@ class ClusterService(Service):
                 context = replace(context, timeout_s=min(context.timeout_s / 2, _DETAILS_TIMEOUT_S))
                 # `ListMembers` changes nothing. It is sent like a change so that the leader answers it.
                 outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
+
         members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
         for member in members.values():
             member.details.cluster_version = outcome.configuration.version
@@ -186,12 +193,14 @@ class ClusterService(Service):
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
                 details=MemberDetails(role=role, is_connected=acceptor_id in status.connected) if with_roles else None,
             )
+
             address = configuration.addresses[acceptor_id]
             if not address.startswith(_WILDCARD_PREFIXES):
                 member.peerURLs.append(f"{self._scheme}://{address}")
             if member.details.is_connected:  # any other member may have been upgraded since it was last seen
                 is_this_node = acceptor_id not in status.peer_releases
                 member.details.release = RELEASE if is_this_node else status.peer_releases[acceptor_id]
+
             attributes = published.get(member.ID)
             # A joining member is listed without a name, so that etcd's clients see it as unstarted.
             shows_name = with_roles or role != MemberDetails.JOINING

@@ -93,7 +93,7 @@ async def _watch_events(
                         return
                     if response.events:
                         yield response
-                del encoded, response  # or an idle stream would keep them, uncounted
+                del encoded, response  # an idle stream must not keep memory that is no longer charged
             del ready
 
 
@@ -156,14 +156,17 @@ class WaitQueues(Service):
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
         grant = None if lease else LeaseGrantRequest(ID=random_lease_id(), TTL=_IMPLICIT_LEASE_TTL_S)
+        lease_id = lease if grant is None else grant.ID
         await self.authorize(_queue_range(name), context)
-        await self.authorize(_queue_put(name, lease if grant is None else grant.ID), context)
+        await self.authorize(_queue_put(name, lease_id), context)
+
         account = context.account
         held_bytes = _NAME_COPIES * len(name) + _VALUE_COPIES * len(value)
         while self._cleanup_bytes[account.caller] >= CLEANUP_BYTES_MAX:  # noqa: ASYNC110 - rare, and no event
             await asyncio.sleep(_DEQUEUE_RETRY_S)
         if held_bytes > SMALL_COMMAND_BYTES:
             await account.wait_until(account.can_build_large_response)
+
         with closing(Reservation(account, held_bytes)):
             if grant is None:
                 return await self._wait(name, lease, value, context)
@@ -173,7 +176,8 @@ class WaitQueues(Service):
         self, name: bytes, grant: LeaseGrantRequest, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
         """Wait with a new lease. This node renews it during the wait, and a last time at the end."""
-        lease = (await self._leases.grant(grant, context)).ID
+        granted = await self._leases.grant(grant, context)
+        lease = granted.ID
         renewer = asyncio.create_task(self._keep_alive(lease))
         try:
             key, header = await self._wait(name, lease, value, context)
@@ -236,11 +240,9 @@ class WaitQueues(Service):
     async def _enqueue(self, name: bytes, request: TxnRequest, principal: int) -> _QueueEntry:
         response = await self._kv_without_timeout.txn(request, Context(principal=principal))
         (kv,) = response.responses[1].response_range.kvs
-        return _QueueEntry(
-            LeaderKey(name=name, key=kv.key, rev=kv.create_revision, lease=request.success[0].request_put.lease),
-            kv.mod_revision,
-            kv.version,
-        )
+        lease = request.success[0].request_put.lease
+        leader_key = LeaderKey(name=name, key=kv.key, rev=kv.create_revision, lease=lease)
+        return _QueueEntry(leader_key, kv.mod_revision, kv.version)
 
     async def _find_predecessor(self, entry: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
         """Find the next older key, checking in the same linearizable read that `entry` still exists."""
@@ -254,7 +256,8 @@ class WaitQueues(Service):
         own, older = (response.response_range.kvs for response in result.responses)
         if not own or own[0].create_revision != entry.rev:
             raise KeyDeleted(entry.key)
-        return result.header, older[0].key if older else None
+        predecessor = older[0].key if older else None
+        return result.header, predecessor
 
     async def _wait_for_delete(self, predecessor: bytes, own: bytes, *, after: int, context: Context) -> None:
         """Wait until either key is deleted, a compaction cancels the watches, or the caller loses a permission."""
@@ -285,7 +288,7 @@ class WaitQueues(Service):
                     interrupt.reschedule(0)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None], account: Account, size: int = 0) -> asyncio.Task[None]:
-        """Run `cleanup`, which holds `size` bytes of names, in a task that can outlive the client's call."""
+        """Run `cleanup` in a task that can outlive the client's call. `size` is the bytes of keys that it holds."""
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
         memory = Reservation(account, _CLEANUP_BYTES + size)
@@ -325,12 +328,16 @@ class WaitQueues(Service):
         is_sole_user = self._is_sole_user(entry)
         if is_sole_user:
             self._pending_deletes.add(pending_delete)
+
         # Deletions use the write window, because many calls can fail at once and the log copies each deletion several
         # times. A node that cannot apply skips the window: it would never see a deletion finish and free its place.
         account = UNMETERED if self._backend.cannot_apply else account
         window = account.scheduler.writes
         units = write_units(1, 4 * len(entry.leader_key.key))
-        ticket = window.try_enter(account, units) or await window.wait(account, units)
+        ticket = window.try_enter(account, units)
+        if ticket is None:
+            ticket = await window.wait(account, units)
+
         try:
             with suppress(ApiError):  # if the node cannot write at all, the key stays until its lease expires
                 while True:
@@ -344,6 +351,7 @@ class WaitQueues(Service):
 
 
 def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
+    """Return a transaction that deletes a waiter's key, provided that no later call has overwritten the key."""
     key = entry.leader_key.key
     queue = _queue_range(entry.leader_key.name)
     delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
@@ -421,7 +429,7 @@ class ElectionService:
                 async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
                     async for proclamation in proclamations:
                         yield proclamation
-                        del proclamation  # or an idle stream would keep it, uncounted
+                        del proclamation  # an idle stream must not keep memory that is no longer charged
 
     async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
         """Yield the leader and each change of it, until the watch is canceled.
@@ -463,7 +471,7 @@ class ElectionService:
                 return LeaderResponse(header=header, kv=event.kv)
         queue = _queue_range(name)
         queue.revision = header.revision
-        queue.serializable = True  # this node has applied what it reports
+        queue.serializable = True  # the watch event came from this node, so it has applied that revision
         successor = await self._find_leader(queue, context)
         successor.header.CopyFrom(header)
         return successor
@@ -492,4 +500,4 @@ async def _by_revision(
                 response.header.revision = revision
                 yield response.header, events
                 del events  # noqa: B031 - it refers to the response
-            del response  # or an idle stream would keep it, uncounted
+            del response  # an idle stream must not keep memory that is no longer charged

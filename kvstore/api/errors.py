@@ -1,7 +1,7 @@
 """Errors that the API returns to clients. Rejections by the state machine are in `kvstore.state.errors`.
 
 Do not reword the messages that are taken from etcd: clients match them exactly, for example to decide whether a write
-that failed with UNAVAILABLE is safe to retry. kvstore's own errors tell clients such things in their `details`.
+that failed with UNAVAILABLE is safe to retry. kvstore's own errors carry that information in their `details` field.
 """
 
 from kvproto.error_details import ErrorDetails
@@ -11,9 +11,9 @@ from kvstore.state.errors import ApiError as ApiError  # noqa: PLC0414 - part of
 from kvstore.state.results import Rejection
 
 STEPPED_ASIDE = "this node has stepped aside: "
-"""Precedes the reason in messages."""
+"""The text that an error message puts before the reason why a node has stepped aside."""
 STEPPED_ASIDE_TAG = "stepped_aside: "
-"""Precedes the reason in `StatusResponse.errors`. Like etcd's `alarm:` there, it is for programs, and cannot change."""
+"""The prefix of the same reason in `StatusResponse.errors`. Programs match this prefix, so it must not change."""
 
 
 class TimedOut(ApiError):
@@ -26,7 +26,7 @@ class TimedOut(ApiError):
 class NoLeader(ApiError):
     """The node knows no leader, and the call requires one.
 
-    That applies to calls with `hasleader` metadata, and to the streaming RPC on which kvclient sends its requests.
+    A call requires a leader if it has `hasleader` metadata, or if it is kvclient's session stream.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,9 @@ class NoLeader(ApiError):
 class NotReady(ApiError):
     """The node is running but not serving. The request had no effect and is safe to retry on any node.
 
-    With `is_starting`, the node is busy with a step of its start that will end without anyone's help.
+    Args:
+        rpc_can_write: Whether the refused method can write. If so, the message says that nothing was proposed.
+        is_starting: Whether the node is still starting, and will become ready without an operator's help.
     """
 
     details = ErrorDetails(Reason.NOT_PROPOSED)
@@ -48,7 +50,7 @@ class NotReady(ApiError):
 
 
 class CannotApply(NotReady):
-    """The node has stepped aside and applies nothing, so the call would wait until it is back."""
+    """The node has stepped aside and does not apply the log, so it cannot complete the call."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(STEPPED_ASIDE + reason, rpc_can_write=True)
@@ -97,7 +99,7 @@ class SnapshotFailed(ApiError):
 
 
 class BadLeaderTransferee(ApiError):
-    """The target of a leadership transfer is no voter, or cannot lead."""
+    """The target of a leadership transfer is not a voter, or cannot lead."""
 
     def __init__(self) -> None:
         super().__init__(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
@@ -118,7 +120,7 @@ class Quarantined(ApiError):
 
 
 def write_rejection_to_error(rejection: Rejection) -> ApiError:
-    """Return the error for the client of a write that the state machine rejected, or whose response is lost."""
+    """Convert a write's `Rejection` to the error for its client. An unknown outcome becomes `LeadershipLost`."""
     if rejection.outcome_unknown:
         return LeadershipLost()
     error = ApiError(rejection.code, rejection.message)

@@ -68,6 +68,11 @@ class HistoryService(Service):
     def _measure_usage(self, prefix: bytes) -> Resumable[UsageResponse]:
         found = yield from self._backend.store.usage_in_steps(prefix)
         response = UsageResponse(header=self._header())
-        for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=lambda item: -sum(item[1][1:])):
+        for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=_total_bytes, reverse=True):
             response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)
         return response
+
+
+def _total_bytes(usage: tuple[bytes, list[int]]) -> int:
+    _prefix, (_keys, live_bytes, history_bytes) = usage
+    return live_bytes + history_bytes

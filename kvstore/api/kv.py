@@ -51,8 +51,10 @@ class KvService(Pipeline):
         for request in requests:
             message = request.message
             key = message.key
-            has_only_key = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)  # which is faster than listing fields
-            is_plain = has_only_key or len(message.ListFields()) == (2 if message.limit else 1)
+            is_plain = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)  # a shortcut: listing the fields is slower
+            if not is_plain:
+                plain_field_count = 2 if message.limit else 1
+                is_plain = len(message.ListFields()) == plain_field_count
             if key and is_plain:
                 gets.append(request)
             else:
@@ -80,18 +82,22 @@ class KvService(Pipeline):
         if request.count_only:
             yield RangeStreamResponse(range_response=await self.range(request, context))
             return
+
         read_page = partial(self._read_page, request, _STREAM_PAGE_BYTES, context)
         page = await read_page()
         # Unlike in a Range response, a page's `count` covers only the keys in that page.
         revision = page.header.revision
         count = page.count
-        request.revision = request.revision if request.revision > 0 else revision
+        if request.revision <= 0:
+            request.revision = revision
         request.serializable = True  # later pages need no read index, because this node already has that revision
+
         while page.more:
             request.key = page.kvs[-1].key + b"\0"
             if request.limit == page.count:  # the limit is reached, but `count` must cover the whole range
                 request.count_only = True
-                count += (await self.range(request, context)).count
+                rest = await self.range(request, context)
+                count += rest.count
                 break
             request.limit = max(0, request.limit - page.count)
             response = RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
@@ -100,6 +106,7 @@ class KvService(Pipeline):
             del response
             page = await read_page()
             count += page.count
+
         page.header.revision = revision
         page.count = count
         response = RangeStreamResponse(range_response=self._fill_header(page))

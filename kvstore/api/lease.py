@@ -1,7 +1,7 @@
 """etcd's Lease service.
 
-Grants and revocations are ordinary writes, and time-to-live requests are linearizable reads. Keep-alives take a path of
-their own to the log (`kvstore.replica.requests.leases`).
+Grants and revocations are ordinary writes, and time-to-live requests are linearizable reads. Keep-alives, also called
+renewals, bypass the write pipeline and reach the log through `kvstore.replica.requests.leases`.
 """
 
 import asyncio
@@ -37,9 +37,10 @@ PENDING_RENEWALS_MAX: Final = 4096
 """A stream is not read while this many of its requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
-_LOOP_STREAK_MIN: Final = 2  # one renewal can follow the answer to another by chance
+_LOOP_STREAK_MIN: Final = 2  # a single renewal may come right after an answer by chance
 
 _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
+"""A call of `Backend.keep_alive` in progress. Its result is the TTL in seconds by lease id."""
 
 
 class LeaseService(Pipeline):
@@ -48,7 +49,8 @@ class LeaseService(Pipeline):
     grant = revoke = Pipeline.write_one
 
     @cached_property
-    def _rhythms(self) -> "WeakKeyDictionary[Account, _Rhythm]":
+    def _loop_detectors(self) -> "WeakKeyDictionary[Account, _RenewalLoopDetector]":
+        """One detector for each connection, shared by its keep-alive streams."""
         return WeakKeyDictionary()
 
     async def keep_alive(
@@ -64,10 +66,12 @@ class LeaseService(Pipeline):
         """
         # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
         leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
-        rhythm = self._rhythms.setdefault(context.account, _Rhythm())
-        stream = _RenewalStream(self._backend, rhythm, partial(self._deadlines.limit_future, context=context))
+        detector = self._loop_detectors.setdefault(context.account, _RenewalLoopDetector())
+        cancel_at_deadline = partial(self._deadlines.limit_future, context=context)
+        stream = _RenewalStream(self._backend, detector, cancel_at_deadline)
         reader = context.account.spawn(self._read_renewals(requests, stream, context))
         reader.add_done_callback(stream.on_reader_done)
+
         try:
             while not stream.is_finished:
                 with leader_guard():
@@ -76,7 +80,8 @@ class LeaseService(Pipeline):
                     yield self._keep_alive_response(lease_id, max(ttl_s, 0))
         finally:
             stream.close()
-            if reader.cancel():
+            was_reading = reader.cancel()
+            if was_reading:
                 await asyncio.wait([reader])
 
     async def _read_renewals(
@@ -84,7 +89,7 @@ class LeaseService(Pipeline):
     ) -> None:
         async for request in requests:
             lease_id = request.ID
-            del request  # unknown fields can make it large
+            del request  # unknown fields can make a request large, so do not keep it while waiting
             await self._authorize_leases(partial(iter, [lease_id]), context)
             await stream.add(lease_id)
 
@@ -94,10 +99,11 @@ class LeaseService(Pipeline):
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
 
         def check() -> Resumable[None]:
-            if not self._backend.store.auth.permissions(context.principal).is_root:
-                for lease_id in lease_ids():
-                    yield from self._backend.store.authorize_lease_in_steps(context.principal, lease_id, read=read)
-                    yield 1
+            if self._backend.store.auth.permissions(context.principal).is_root:
+                return
+            for lease_id in lease_ids():
+                yield from self._backend.store.authorize_lease_in_steps(context.principal, lease_id, read=read)
+                yield 1
 
         if self._backend.store.auth.is_enabled:
             await self._authorize_or_catch_up_and_retry(check, context)
@@ -108,8 +114,9 @@ class LeaseService(Pipeline):
             await self._authorize_leases(lambda: [request.ID], context, read=True)
         await self.wait_for_read_index(context)
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
-        # much memory in total, the pacer discards this one and calls `_describe` again later.
-        return self._fill_header(await self.pacer.run(lambda: self._describe(request, context), context.account))
+        # much memory in total, the pacer discards this response and calls `_describe` again later.
+        response = await self.pacer.run(lambda: self._describe(request, context), context.account)
+        return self._fill_header(response)
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
         store = self._backend.store
@@ -117,13 +124,17 @@ class LeaseService(Pipeline):
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response.header.revision = store.revision
         lease = store.leases.get(request.ID)
-        if lease is not None:
-            response.TTL = self._backend.lease_remaining_s(request.ID)
-            response.grantedTTL = lease.ttl_s
-            if request.keys:
-                response.keys.extend((yield from store.lease_keys_in_steps(request.ID)))
-                if response.keys and not (permissions.is_root or permissions.readable.covers_all(response.keys)):
-                    raise PermissionDenied
+        if lease is None:
+            return response
+
+        response.TTL = self._backend.lease_remaining_s(request.ID)
+        response.grantedTTL = lease.ttl_s
+        if request.keys:
+            keys = yield from store.lease_keys_in_steps(request.ID)
+            response.keys.extend(keys)
+            needs_permission = bool(response.keys) and not permissions.is_root
+            if needs_permission and not permissions.readable.covers_all(response.keys):
+                raise PermissionDenied
         return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
@@ -131,7 +142,8 @@ class LeaseService(Pipeline):
         await self._authorize_leases(self._leases_with_keys, context, read=True)
         await self.wait_for_read_index(context)
         response = await self.pacer.run(self._list, context.account)
-        await self._authorize_leases(lambda: (each.ID for each in response.leases), context, read=True)
+        # The leases and the permissions may have changed since the first check.
+        await self._authorize_leases(lambda: (lease.ID for lease in response.leases), context, read=True)
         return self._fill_header(response)
 
     def _leases_with_keys(self) -> Iterable[int]:
@@ -140,9 +152,10 @@ class LeaseService(Pipeline):
     def _list(self) -> Resumable[LeaseLeasesResponse]:
         response = LeaseLeasesResponse()
         response.header.revision = self._backend.store.revision
-        for count, lease_id in enumerate((yield from self._backend.store.lease_ids_in_steps()), start=1):
+        lease_ids = yield from self._backend.store.lease_ids_in_steps()
+        for count, lease_id in enumerate(lease_ids, start=1):
             response.leases.add(ID=lease_id)
-            if not count % PAGE_LEASES:
+            if count % PAGE_LEASES == 0:
                 yield 1
         return response
 
@@ -152,16 +165,17 @@ class LeaseService(Pipeline):
         return self._fill_header(response)
 
 
-class _Rhythm:
+class _RenewalLoopDetector:
     """Recognizes a connection that renews in a loop, sending each renewal as soon as the previous one is answered.
 
-    Such renewals are urgent. If each waited to share a slot, a loop over a hundred leases would outlast their TTL.
+    A renewal normally waits briefly to share a slot with others. In a loop these waits add up, and one pass over a
+    hundred leases could take longer than their TTL. So the renewals of a loop are marked as urgent, and do not wait.
     """
 
     def __init__(self) -> None:
         self._unanswered = 0
         self._answered_at = -math.inf
-        self._streak = 0  # of renewals that came right after the answer to all earlier ones
+        self._streak = 0  # how many renewals in a row came right after all earlier renewals were answered
 
     @property
     def is_loop(self) -> bool:
@@ -180,24 +194,29 @@ class _Rhythm:
 class _RenewalStream:
     """The renewals of one keep-alive stream, numbered in order of arrival.
 
-    Those that arrive together start at once, without waiting for earlier ones. Only their number is limited, so slow
-    disks or distant nodes lower the rate of renewals no further than to `PENDING_RENEWALS_MAX` per delay.
+    Renewals that arrive together go to the backend in one call, without waiting for earlier calls. Even with slow disks
+    or distant nodes, a stream can therefore renew `PENDING_RENEWALS_MAX` leases per round trip.
 
-    It works with callbacks, because a task for each renewal would cost more than the renewal.
+    This class uses callbacks, because a task for each renewal would cost more than the renewal itself.
     """
 
-    def __init__(self, backend: Backend, rhythm: _Rhythm, cancel_at_deadline: Callable[[_Renewing], None]) -> None:
+    def __init__(
+        self, backend: Backend, detector: _RenewalLoopDetector, cancel_at_deadline: Callable[[_Renewing], None]
+    ) -> None:
         self._backend = backend
-        self._rhythm = rhythm
+        self._detector = detector
         self._cancel_at_deadline = cancel_at_deadline
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
-        # A renewal is pending until its response is sent. Meanwhile it moves through the next three collections.
+
+        # A renewal stays in `_pending` until its response is sent. Meanwhile, its number moves from `_unstarted` to
+        # `_started`, and then to `_ttls_s`.
         self._pending: OrderedDict[int, int] = OrderedDict()  # lease ids by number
         self._unstarted: list[int] = []
         self._started: dict[_Renewing, list[int]] = {}
-        self._ttls_s: dict[int, int] = {}
-        self._overtake_at = math.inf  # when `_ttls_s` stop waiting for earlier renewals
+        self._ttls_s: dict[int, int] = {}  # the results of finished renewals, by number
+        self._overtake_at = math.inf  # the loop time at which finished renewals stop waiting for earlier renewals
+
         self._changed = asyncio.Event()
         self._has_space = asyncio.Event()
         self._is_reading = True
@@ -240,10 +259,14 @@ class _RenewalStream:
         now = self._loop.time()
         if now >= self._overtake_at:
             numbers = sorted(self._ttls_s)
-        else:
+        else:  # stop at the first renewal that has not finished
             numbers = list(itertools.takewhile(self._ttls_s.__contains__, self._pending))
         answers = [(self._pending.pop(number), self._ttls_s.pop(number)) for number in numbers]
-        self._overtake_at = min(self._overtake_at, now + _ORDERING_TIMEOUT_S) if self._ttls_s else math.inf
+
+        if self._ttls_s:
+            self._overtake_at = min(self._overtake_at, now + _ORDERING_TIMEOUT_S)
+        else:
+            self._overtake_at = math.inf
         self._has_space.set()
         return answers
 
@@ -264,20 +287,22 @@ class _RenewalStream:
         numbers, self._unstarted = self._unstarted, []
         if not numbers:  # the stream has been closed
             return
+
         lease_ids = [self._pending[number] for number in numbers]
-        self._rhythm.on_started(self._loop.time())
+        self._detector.on_started(self._loop.time())
         try:
-            renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=self._rhythm.is_loop))
+            renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=self._detector.is_loop))
         except ApiError as error:
-            self._rhythm.on_ended(self._loop.time())
+            self._detector.on_ended(self._loop.time())
             self._fail(error)
             return
+
         self._started[renewing] = numbers
         self._cancel_at_deadline(renewing)
         renewing.add_done_callback(self._on_ended)
 
     def _on_ended(self, renewing: _Renewing) -> None:
-        self._rhythm.on_ended(self._loop.time())
+        self._detector.on_ended(self._loop.time())
         error = TimedOut() if renewing.cancelled() else renewing.exception()
         numbers = self._started.pop(renewing, None)
         if numbers is None:  # the stream has been closed
@@ -285,11 +310,13 @@ class _RenewalStream:
         if error is not None:
             self._fail(error)
             return
+
         ttls_s = renewing.result()
         for number in numbers:
-            if self._pending[number] in ttls_s:
-                self._ttls_s[number] = ttls_s[self._pending[number]]
-            else:  # its outcome takes longer than that of the others
+            lease_id = self._pending[number]
+            if lease_id in ttls_s:
+                self._ttls_s[number] = ttls_s[lease_id]
+            else:  # the backend does not know this lease's outcome yet, so ask again
                 self._start_soon(number)
         self._changed.set()
 

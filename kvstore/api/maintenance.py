@@ -100,6 +100,7 @@ class MaintenanceService(Pipeline):
             isLearner=status.is_learner,
             errors=[NoLeader().message] if status.leader is None else [],
         )
+
         if status.step_aside_reason:
             response.errors.append(STEPPED_ASIDE_TAG + status.step_aside_reason)
         for alarm in store.alarms.all():  # in etcd's format, including the trailing space
@@ -134,7 +135,7 @@ class MaintenanceService(Pipeline):
         return response
 
     async def defragment(self, _request: DefragmentRequest, context: Context) -> DefragmentResponse:
-        """Wait until this node has freed the space of compacted history, which it also does unasked."""
+        """Wait until this node has freed the space of compacted history. It also frees that space in the background."""
         await self._delete_compacted_rows(context, and_vacuum=True)
         return DefragmentResponse()
 
@@ -154,7 +155,8 @@ class MaintenanceService(Pipeline):
         """Return the state hash, which is equal on all nodes that have applied the same slots."""
         await self._wait_for_slot_boundary()
         self._check_policy(context)
-        return HashResponse(header=self._header(), hash=int.from_bytes(self._backend.store.state_hash[:4], "big"))
+        short_hash = int.from_bytes(self._backend.store.state_hash[:4], "big")
+        return HashResponse(header=self._header(), hash=short_hash)
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
@@ -178,6 +180,7 @@ class MaintenanceService(Pipeline):
         """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
         await self._catch_up_for_backup(context)
         await context.account.wait_until(context.account.can_build_large_response)
+
         store = self._backend.store
         trailer = BackupTrailer()
         revision = store.revision
@@ -188,6 +191,7 @@ class MaintenanceService(Pipeline):
                     trailer.update(chunk)
                     remaining -= len(chunk)
                     yield self._snapshot_response(chunk, max(remaining, 1), revision)
+
         padding, digest = trailer.finish()
         yield self._snapshot_response(padding, len(digest), revision)
         yield self._snapshot_response(digest, 0, revision)
@@ -224,7 +228,7 @@ class MaintenanceService(Pipeline):
             await asyncio.sleep(0)
 
     async def _catch_up_for_backup(self, context: Context) -> None:
-        """Wait until all acknowledged writes are applied here. A node without a leader cannot know that they are."""
+        """Wait until all acknowledged writes are applied here, or raise `SnapshotFailed`. This needs a leader."""
         try:
             await self.wait_for_read_index(replace(context, timeout_s=context.timeout_s / 2))
         except TimedOut:

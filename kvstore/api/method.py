@@ -127,14 +127,17 @@ Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
 
 GroupHandler = Callable[[Sequence[Any], Context], Coroutine[Any, Any, None]]
-"""Answers each `kvstore.api.request.Request` of a group. A raised `ApiError` applies to the unanswered ones."""
+"""Answers each `kvstore.api.request.Request` of a group. A raised `ApiError` applies to the unanswered ones.
+
+The annotation cannot name `Request`, whose module imports this one.
+"""
 
 
 class Authenticator(Protocol):
     """Finds out who is calling before a request is decompressed or parsed, so that the right caller pays for that."""
 
     def identify(self, context: Context) -> bool:
-        """Charge the connection to its caller if the local state knows that caller, and return whether it does."""
+        """Charge the connection to its caller. Return False if the local state does not know that caller."""
 
     async def authenticate(self, method: "Method", context: Context) -> None:
         """Charge the connection to its caller, or raise `ApiError` if a required login is missing."""

@@ -49,7 +49,8 @@ class _MethodStats:
         self.started = 0
         # Prometheus misses the first increase of a counter that it has not seen at zero.
         self.handled: dict[int, int] = defaultdict(int, {Code.OK: 0, Code.UNAVAILABLE: 0})
-        self.latency = Histogram(_BUCKETS_S) if kind == "unary" and name not in _WAITS_FOR_OTHER_CLIENTS else None
+        has_latency = kind == "unary" and name not in _WAITS_FOR_OTHER_CLIENTS
+        self.latency = Histogram(_BUCKETS_S) if has_latency else None
 
 
 class Measurement:
@@ -92,7 +93,7 @@ class Measurement:
             duration_s = self._timers.clock() - self._started_at
             stats.latency.observe(duration_s, count)
             if duration_s > self._slow_s and count:
-                self._slow_s = inf  # so that they are logged only once
+                self._slow_s = inf  # log these requests only once
                 self._log_slow(duration_s, count + self.pending, code)
 
     def abort(self, error: BaseException) -> None:
@@ -156,8 +157,12 @@ class RequestMetrics(Collector):
     def add_methods(self, methods: Iterable[Method]) -> None:
         """Create the time series of `methods`. All other paths count as `unknown`, so clients cannot add series."""
         for method in methods:
-            stream_kind = "server_stream" if method.path.endswith(_SERVER_STREAMS) else "bidi_stream"
-            kind = stream_kind if method.handler is None else "unary"  # streams have a `stream_handler` instead
+            if method.handler is not None:
+                kind = "unary"
+            elif method.path.endswith(_SERVER_STREAMS):
+                kind = "server_stream"
+            else:
+                kind = "bidi_stream"
             self._by_path.setdefault(method.path, _MethodStats(kind, method.service, method.name))
 
     def measure(self, path: str, context: Context, count: int = 1) -> Measurement:
@@ -178,7 +183,8 @@ class RequestMetrics(Collector):
             if stats.latency is not None and stats.started:
                 latency.add_metric(stats.labels, stats.latency.buckets(), stats.latency.sum_s)
         yield from (started, handled, latency)
-        yield from (GaugeMetricFamily(name, description, read()) for name, description, read in self._gauges)
+        for name, description, read in self._gauges:
+            yield GaugeMetricFamily(name, description, read())
 
 
 class SessionMeasurements(dict[type, Measurement]):
@@ -189,5 +195,7 @@ class SessionMeasurements(dict[type, Measurement]):
         self._context = context
 
     def __missing__(self, kind: type) -> Measurement:
-        measurement = self[kind] = self._metrics.measure(UNARY_PATHS.get(kind, ""), self._context, 0)
+        path = UNARY_PATHS.get(kind, "")
+        measurement = self._metrics.measure(path, self._context, 0)
+        self[kind] = measurement
         return measurement

@@ -64,10 +64,13 @@ async def run_in_slices(work: Resumable[T], account: Account) -> T:
     with closing(work):
         try:
             while True:
-                # The node's own work has no slices. Counting units keeps it short too, and the simulator deterministic.
+                # An exempt account's slice never ends. Counting units bounds its work too, and is deterministic.
                 if units >= WORK_PER_ITERATION or account.is_slice_over():
                     units = 0
-                    await (yield_to_requests() if account.is_exempt else asyncio.sleep(0))
+                    if account.is_exempt:
+                        await yield_to_requests()
+                    else:
+                        await asyncio.sleep(0)
                 units += next(work)
         except StopIteration as done:
             result: T = done.value
@@ -93,17 +96,20 @@ class ReadPacer:
     async def run(self, start: Callable[[], Resumable[T]], account: Account) -> T:
         """Run the read that `start` creates, and count its unfinished response against `account`.
 
-        A caller's unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that
-        exceeds it discards its partial response and starts again, as does any large read for which there is no room.
-        Restarted reads run one at a time. Callers take turns at that, and so do the connections of one caller.
+        A caller's unfinished reads share a memory allowance, which only one read at a time may exceed. A second read
+        that exceeds the allowance discards its partial response and restarts. A large read also restarts if the node
+        is short of memory. Restarted reads run one at a time, taking turns by caller and then by connection.
         """
         allowance = self._allowances.get(account.caller)
         if allowance is None:
             units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
-            allowance = self._allowances[account.caller] = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
+            allowance = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
+            self._allowances[account.caller] = allowance
+
         await account.wait_until(account.can_build_response)
         with suppress(_ReadMemoryFull):
             return await run_in_slices(_counted(start(), account, allowance), account)
+
         async with self._connection_queues.setdefault(account, asyncio.Lock()):
             while True:
                 # Wait for room before joining the shared queues, so as not to hold up the reads in them.
@@ -114,7 +120,7 @@ class ReadPacer:
 
 
 def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
-    """Run `work`, and charge `account` the memory that its work units stand for, which is an upper bound.
+    """Run `work`, and charge `account` for its memory. The work units give an upper bound on that memory.
 
     Raises:
         _ReadMemoryFull: If the read must start again. A restarted read has no `allowance`, and always finishes.
@@ -127,11 +133,13 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
         while True:
             cost = next(work)
             units += cost
-            # A scan may read far more than it returns, and a response has a limit.
+            # Cap the estimate, because a scan may read far more than a response can hold.
             reservation.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
+
             may_restart = allowance is not None and units > _SMALL_READ_UNITS
             if may_restart and not account.can_build_large_response():
                 raise _ReadMemoryFull
+
             if allowance is not None and exceeded is None:
                 shared_units += cost
                 allowance.used_units += cost

@@ -22,7 +22,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, CannotApply, write_rejection_to_error
-from kvstore.api.method import Context, GroupHandler
+from kvstore.api.method import Context
 from kvstore.api.pacing import result_if_cheap, run_in_slices
 from kvstore.api.request import DirectRequest, Gets, MeasuredWrite, Request, RequestT, ValidRead, ValidWrite
 from kvstore.callers import WINDOW_UNITS, Account, Ticket, drop_tracebacks, write_units
@@ -50,9 +50,11 @@ _KEYS_PER_WORK_UNIT: Final = 2
 _GETS_PER_STEP: Final = 256
 
 _ValidT = TypeVar("_ValidT")
+_MessageT = TypeVar("_MessageT", bound=Message)
+_Routine = Callable[[Sequence[Request[_MessageT]], Context], Awaitable[None]]
 
 Replicate = Callable[[Sequence[MeasuredWrite[RequestT]], Context], Awaitable[None]]
-"""The last steps of writes: waits for `Pipeline.enter_window`, proposes them, and sees that they get answered."""
+"""The last steps for writes: waits for `Pipeline.enter_window`, proposes the writes, and arranges for their answers."""
 
 
 class Pipeline(Service):
@@ -125,7 +127,7 @@ class Pipeline(Service):
         """Write one command, and return its response or raise its error."""
         return await self._call(self.write, message, context)
 
-    async def _call(self, routine: GroupHandler, message: Message, context: Context) -> Any:
+    async def _call(self, routine: _Routine[_MessageT], message: _MessageT, context: Context) -> Any:
         request = DirectRequest(message, context)
         await routine([request], context)
         return request.take_response()
@@ -184,7 +186,7 @@ class Pipeline(Service):
         # A retry gets the loosest limit, because its first attempt may have gone through another node.
         limit = TXN_TOTAL_OPERATIONS_MAX if may_be_retry else self._backend.limits.txn_operations_max
         txn = check_txn(message, self._backend.store.limits, operations_max=limit)
-        if self._version < LATEST_CLUSTER_VERSION:  # it never goes down, so the newest need not be asked for again
+        if self._version < LATEST_CLUSTER_VERSION:  # the version never decreases, so stop asking once it is the latest
             self._version = self._backend.cluster_version()
             check_cluster_version(txn, self._version)
         return Footprint(txn)
@@ -210,6 +212,7 @@ class Pipeline(Service):
         denials = await self._find_denials(writes, context)
         if not any(denials.values()):
             return deque(denials)
+
         try:
             await self._catch_up(context)  # the permission may be new
         except BaseException:
@@ -217,6 +220,7 @@ class Pipeline(Service):
                 if denial:
                     write.request.audit(denial().message)  # or a client could avoid the record by hanging up
             raise
+
         denials = await self._find_denials(deque(denials), context)
         permitted: deque[ValidWrite[RequestT]] = deque()
         for write, denial in denials.items():
@@ -294,6 +298,7 @@ class Pipeline(Service):
         units = result_if_cheap(start())
         if units is not None:
             return units
+
         try:
             measured_at = store.applied_end
             try:
@@ -336,20 +341,23 @@ class Pipeline(Service):
             size_bytes += write.request.size_bytes
             read_units += write.read_units
         request_units = write_units(count, size_bytes)
+
         window = account.scheduler.writes
         units = request_units + read_units
         ticket = window.try_enter(account, units)
         may_lack_memory = read_units or account.scheduler.is_under_pressure
         if ticket is not None and not may_lack_memory:
             return ticket
+
         while True:
             if ticket is None:
                 ticket = await window.wait(account, units)
             # The values may have grown while the writes were waiting.
             value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
             response_bytes = max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
-            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # the requests free as much memory as that
+            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # the responses fit into the requests' memory
                 return ticket
+
             is_large = response_bytes > SMALL_COMMAND_BYTES
             can_respond = account.can_build_large_response if is_large else account.can_build_response
             if can_respond():
@@ -408,7 +416,10 @@ class Pipeline(Service):
     # Execute reads
 
     async def _execute_serializable_reads(self, reads: deque[ValidRead], context: Context) -> deque[ValidRead]:
-        """Answer the reads that need no read index, and return the others. A denial needs one: access may be new."""
+        """Answer the reads that need no read index, and return the others.
+
+        A read that the local state denies needs a read index, because its permission may be new.
+        """
         waiting: deque[ValidRead] = deque()
         while reads:
             read = reads.popleft()
@@ -443,6 +454,7 @@ class Pipeline(Service):
         if may_wait and read.request.holds_up_others:
             read.request.continue_alone(partial(self._execute_read, read))
             return
+
         start = partial(self._execute_read_in_steps, read, context)
         try:
             while True:
@@ -489,6 +501,7 @@ class Pipeline(Service):
                 keys = keys[:1]
                 is_large = store.auth.may_get(context.principal, keys) and self._value_bytes(keys) > SMALL_COMMAND_BYTES
                 await account.wait_until(account.can_build_large_response if is_large else account.can_build_response)
+
             if not store.auth.may_get(context.principal, keys):
                 keys = list(takewhile(lambda key: store.auth.may_get(context.principal, [key]), keys))
             if keys:

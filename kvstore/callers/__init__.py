@@ -1,4 +1,4 @@
-"""Isolation between callers: each is charged the time and memory that it costs, and a flood gets what the others leave.
+"""Isolation between callers. Each is charged for its time and memory, so that a flood cannot starve the others.
 
 A *caller* is a user or, where there is no user, a host. Every connection has an `Account`, and the accounts form a
 tree:
@@ -7,19 +7,19 @@ tree:
           ├─ host 10.0.0.7 ───────────────── connections    (while authentication is off)
           └─ anonymous pool of a port ── host ── connections    (before login)
 
-**Time.** Whatever a connection causes runs in *slices*: one piece of its input, or one step of one of its tasks. Slices
-run as they come until they have kept the loop for a whole *turn*. Then comes a *pause* for consensus and peers, in
-which only those connections run that have used less than their fair share. The others are not read from until the next
-turn, which starts with the branch of the tree that has used the least time, at every level. Opening more connections
-thus gains a caller nothing, and a caller that is alone gets every turn.
+**Time.** All work for a connection runs in *slices*. A slice handles one piece of input, or runs one step of a task.
+Slices run immediately until together they have occupied the event loop for a whole *turn*. Then comes a *pause* for
+consensus and peers. During the pause, a connection runs only if it has used less than its fair share. Other connections
+are not read until the next turn. At every level of the tree, that turn starts with the branch that has used the least
+time. So a caller gains nothing by opening more connections, and a caller that is alone gets every turn.
 
-**Memory.** What a connection makes the node hold counts against its account and the node's limit. At the limit,
-whatever would take more waits, in the order that `thresholds` lists. While somebody waits, connections that hold memory
-and make no progress are closed. `MemoryGauge` measures the process, and growth that no account has declared is taken
-off the limit.
+**Memory.** The memory that the node holds for a connection counts against the connection's account and the node's
+limit. At the limit, work that needs more memory waits, in the order that `thresholds` lists. While any work waits,
+connections that hold memory and make no progress are closed. `MemoryGauge` measures the process, and lowers the limit
+by any growth that no account has declared.
 
 **Writes** cost most of their time after they have entered the log, where they can no longer be reordered. `WriteWindow`
-therefore makes them wait outside it.
+therefore makes writes wait before they enter the log.
 """
 
 from kvstore.callers.accounts import (

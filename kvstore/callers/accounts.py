@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 MEMORY_BYTES_MAX: Final = 512 << 20
 """The default of `--max-client-memory-bytes`."""
 TURN_S: Final = 0.025
-"""How long callers may keep the loop from everything else. After idle time or a slow disk write, they get up to two."""
+"""How long callers may occupy the event loop at a stretch. After idle time or a slow disk write, this can double."""
 SLICE_S: Final = 0.005
 """The length at which a slice should end."""
 TASK_BYTES: Final = 6 << 10
@@ -51,7 +51,7 @@ TASK_BYTES: Final = 6 << 10
 
 _PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
 _IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
-_RECENT_S: Final = 5.0  # how long a caller counts as slowed after it was held back, and a client as reading
+_RECENT_S: Final = 5.0  # how long a delayed caller is reported as slowed, and how long a client may make no progress
 
 T = TypeVar("T")
 Kind: TypeAlias = Literal["user", "host", "anonymous", "node"]
@@ -59,7 +59,7 @@ _Slice: TypeAlias = Callable[[], object]
 
 
 class CallerUsage(NamedTuple):
-    """What one caller has cost this node. The kind `anonymous` stands for all who have not logged in on one port."""
+    """The time and memory that one caller has used. An `anonymous` caller is a port's connections without a login."""
 
     name: str
     kind: Kind
@@ -72,7 +72,7 @@ class CallerUsage(NamedTuple):
 
 
 class _Branch:
-    """An account or a group of them."""
+    """A node of the tree: an account, or a group of accounts."""
 
     def __init__(self, parent: "Group | None") -> None:
         self.parent = parent
@@ -91,8 +91,12 @@ class Group(_Branch):
         self.name = name
         self.memory_max = math.inf
         self.children: dict[object, Account | Group] = {}  # oldest first
-        self.connections = self.cut_offs = 0
-        self.clock = self.waited_s = self.waiting_since = self.waited_until = 0.0
+        self.connections = 0
+        self.cut_offs = 0
+        self.clock = 0.0
+        self.waited_s = 0.0
+        self.waiting_since = 0.0
+        self.waited_until = 0.0
         self.slowed_at = -math.inf
         self.shared: Account | None = None
         self.queue: list[tuple[float, int, Account | Group]] = []  # a heap of the children that may be waiting
@@ -102,30 +106,35 @@ class Group(_Branch):
         queue = self.queue
         while queue:
             tag, order, child = queue[0]
-            if child.queued_in is not self:  # it has moved to another caller
+            if child.queued_in is not self:  # the child has moved to another caller
                 heapq.heappop(queue)
-            elif tag < child.tag:  # it was charged after it was queued
+                continue
+            if tag < child.tag:  # the child was charged after it was queued
                 heapq.heapreplace(queue, (child.tag, order, child))
-            elif (work := child.next_slice(now)) is None:
-                heapq.heappop(queue)
-                child.queued_in = None
-            else:
+                continue
+
+            work = child.next_slice(now)
+            if work is not None:
                 self.clock = max(self.clock, tag)
                 self.note_wait(self.waiting_since, now)
                 return work
+            heapq.heappop(queue)
+            child.queued_in = None
         return None
 
     def note_wait(self, since: float, now: float) -> None:
         """Record that a slice or a write has been waiting. Waits that overlap count once."""
         self.waited_s += now - max(since, self.waited_until)
         self.waited_until = now
-        if now - since > TURN_S and self.parent is not None and self.tag >= self.parent.clock:
-            self.slowed_at = now  # a caller under its share is not held back, only unlucky
+        has_used_its_share = self.parent is not None and self.tag >= self.parent.clock
+        if has_used_its_share and now - since > TURN_S:
+            self.slowed_at = now
 
     def pick_victim(self) -> "Account":
-        """Choose the caller or host that holds most and, of its connections that hold a similar amount, the oldest.
+        """Choose a connection to close, from the caller or host that holds the most memory.
 
-        Otherwise a flood of idle connections would displace every login, which holds slightly more than they do.
+        The victim is its oldest connection that holds at least half as much as its largest. If the largest were chosen,
+        a flood of idle connections would displace every connection that is logging in, which holds slightly more.
         """
         largest = max(self.children.values(), key=lambda child: child.held_bytes)
         if isinstance(largest, Account):
@@ -150,8 +159,11 @@ class Account(_Branch):
         self.host = host
         self.caller = scheduler.root
         self.pool: Group | None = None
-        self.is_anonymous = self.is_exempt = self.is_closed = False
-        self.unsent_bytes = self.reserved_bytes = 0
+        self.is_anonymous = False
+        self.is_exempt = False
+        self.is_closed = False
+        self.unsent_bytes = 0
+        self.reserved_bytes = 0
         self.on_cut_off = on_cut_off
         self.waiting: deque[_Slice] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -194,14 +206,16 @@ class Account(_Branch):
             return
         self._leave()
         self.parent = group
-        self.tag = group.clock  # without credit, or reconnecting would earn some
+        self.tag = group.clock  # start without credit, so that reconnecting gains nothing
         group.children[self] = self
+
         path = [group]
         while path[-1].parent is not None:
             path.append(path[-1].parent)
         self._path = tuple(path)
-        self.caller = path[-2]
+        self.caller = path[-2]  # the group directly below the root
         self.is_anonymous = self.caller.kind == "anonymous"
+
         for ancestor in path:
             ancestor.connections += 1
             ancestor.held_bytes += self.held_bytes
@@ -236,15 +250,17 @@ class Account(_Branch):
         if self.is_exempt:
             return asyncio.create_task(work)
         if self._loop is None:
-            self._loop = asyncio.get_running_loop()  # which costs a system call before Python 3.12
+            self._loop = asyncio.get_running_loop()  # cached, because the lookup is a system call before Python 3.12
         task = self._loop.create_task(_Sliced(self, work, TASK_BYTES + held_bytes))
         self.hold(TASK_BYTES + held_bytes)
         return task
 
     def adopt(self, task: "asyncio.Task[Any]") -> bool:
-        """Take over a task of another account, and return True, unless the task is already waiting for a turn there."""
+        """Take over a task of another account. Return False if the task is already waiting for a turn there."""
         work = task.get_coro()
-        return not isinstance(work, _Sliced) or work.move_to(self)
+        if not isinstance(work, _Sliced):
+            return True
+        return work.move_to(self)
 
     def run(self, work: Callable[[], object]) -> None:
         """Call `work` as a slice, now or in a later turn. Do not call this within a slice."""
@@ -258,7 +274,9 @@ class Account(_Branch):
 
     def move_to_back(self) -> None:
         """Put this account's next slice behind those of the other waiting accounts in its group."""
-        self.tag = max([self.tag, *(tag for tag, _, _ in self._path[0].queue)])
+        parent = self._path[0]
+        waiting_tags = [tag for tag, _, _ in parent.queue]
+        self.tag = max([self.tag, *waiting_tags])
 
     def is_slice_over(self) -> bool:
         """Return whether the running slice should end. A task ends it with `await asyncio.sleep(0)`."""
@@ -266,7 +284,7 @@ class Account(_Branch):
         return not self.is_exempt and scheduler.clock() - scheduler.slice_started_at >= SLICE_S
 
     def run_charged(self, work: Callable[[], object]) -> None:
-        """Call `work` within the slice of a shared account, and charge its time to this one as well."""
+        """Call `work` within the slice of a shared account, and charge its time to this account as well."""
         started_at = self.scheduler.clock()
         work()
         self.charge(self.scheduler.clock() - started_at)
@@ -284,9 +302,9 @@ class Account(_Branch):
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            # The tasks of a closed account go first, because they free memory that is no longer counted. So do those of
-            # a shared account, which serve many calls. With less than a full slice of credit, they would wait for as
-            # long as any nearly idle connection had work.
+            # The tasks of a closed account go first, because they free memory that is no longer counted. A shared
+            # account is closed too, and its tasks go first because they serve many calls. With less than a full slice
+            # of credit, these tasks would wait for as long as any nearly idle connection had work.
             self.tag = self.parent.clock - SLICE_S
 
     def next_slice(self, _now: float) -> _Slice | None:
@@ -308,7 +326,7 @@ class Account(_Branch):
             self.scheduler.measure_memory()
 
     def note_transfers(self, *, unsent_bytes: int, reserved_bytes: int) -> None:
-        """Record the bytes that the client has yet to read, and reserve memory for those that it has yet to send.
+        """Record how many bytes the client has yet to read, and reserve memory for the bytes that it has yet to send.
 
         A decrease in either number counts as progress of the client.
         """
@@ -323,8 +341,8 @@ class Account(_Branch):
     def can_build_response(self) -> bool:
         """Return whether to build another response, rather than wait until the client has read earlier ones.
 
-        Under pressure, the threshold is a small part of what is free, which leaves room for newcomers without reserving
-        any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+        Under pressure, unread responses may take only a small fraction of the free memory. This leaves room for new
+        connections without reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
         """
         if not self.unsent_bytes:
             return True
@@ -342,7 +360,7 @@ class Account(_Branch):
         return has_memory and self.can_build_response()
 
     def can_create_watch(self) -> bool:
-        """Return whether to create a watch. It gets no overcommitted memory, which it would never give back."""
+        """Return whether to create a watch. A watch keeps its memory, so it may not use overcommitted memory."""
         return self._is_below(FULL, self.scheduler.overcommit_bytes) or self.is_within_share()
 
     def can_reserve_upload(self, size: int) -> bool:
@@ -356,12 +374,12 @@ class Account(_Branch):
     def can_parse_large_request(self) -> bool:
         """Return whether there is memory to parse a large request.
 
-        The threshold is higher than that for reading input, because only serving a request frees its memory.
+        Parsing has a higher threshold than reading input, because only serving a request frees its memory.
         """
         return self._is_below(self._for_requests(PARSING))
 
     def is_within_share(self, size: int = 0) -> bool:
-        """Return whether the connection would be within its part of its caller's share with `size` more bytes."""
+        """Return whether `size` more bytes fit the connection's share. A caller's connections have equal shares."""
         return (self.held_bytes + size) * self.caller.connections <= self.scheduler.share_bytes
 
     def _is_below(self, threshold: float, size: int = 0) -> bool:
@@ -384,7 +402,7 @@ class Account(_Branch):
 class _Wait(NamedTuple):
     account: Account
     is_over: Callable[[], bool]
-    blocks_input: bool  # so that the client cannot be expected to make progress
+    blocks_input: bool  # the connection's input is held up, so the client cannot be expected to make progress
 
 
 class Reservation:
@@ -414,10 +432,10 @@ class Reservation:
 
 
 def drop_tracebacks(error: BaseException) -> None:
-    """Free the frames of an expected exception, and of those that it was raised from.
+    """Free the frames of an expected exception, and of the exceptions that it was raised from.
 
-    They hold the memory of a call that is no longer charged for it. Often one of them also refers to the exception, for
-    example through the task that raised it, and then that memory would wait for the garbage collector.
+    The frames hold memory for which the call is no longer charged. Often a frame also refers to the exception, for
+    example through the task that raised it. That cycle would keep the memory until the next garbage collection.
     """
     link: BaseException | None = error
     while link is not None:
@@ -426,10 +444,10 @@ def drop_tracebacks(error: BaseException) -> None:
 
 
 class _Gate(asyncio.Future[None]):
-    """What a task awaits while its next step is queued.
+    """The future that a task awaits while its next step is queued. `open` runs that step immediately.
 
-    An ordinary future would wake the task in the next event loop pass. The scheduler has to see how long one step takes
-    before it starts another, and a pass may also contain a slow disk write, so this one runs the step at once.
+    An ordinary future would wake the task in the next event loop pass. That is too late: the scheduler has to see how
+    long one step takes before it starts another, and a pass may also contain a slow disk write.
     """
 
     def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
@@ -446,13 +464,13 @@ class _Gate(asyncio.Future[None]):
         try:
             self._context.run(self._wake, self)
         finally:
-            del self._wake  # an exception that ends the task refers to this frame, so this would close a cycle
+            del self._wake  # avoids a reference cycle: an exception that ends the task refers to this frame
 
 
 class _Sliced(Coroutine[Any, Any, T], Generic[T]):
-    """Stands between a task and its coroutine, to time each step and to queue it if it must wait.
+    """Wraps the coroutine of a task, to time each step and to queue the steps that must wait.
 
-    An exception for the coroutine, such as its cancellation, also waits: closing a connection can end thousands.
+    A cancellation or other exception also waits for its turn, because closing a connection can end thousands of tasks.
     """
 
     __slots__ = ("_account", "_error", "_held_bytes", "_is_queued", "_work")
@@ -477,9 +495,11 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
         scheduler = account.scheduler
         if scheduler.is_contended and not self._is_queued and account.must_wait():
             self._is_queued = True
-            account.waiting.append((gate := _Gate()).open)
+            gate = _Gate()
+            account.waiting.append(gate.open)
             scheduler.enqueue(account)
             return next(gate.__await__())
+
         self._is_queued = False
         try:
             if self._error is None:
@@ -514,8 +534,8 @@ class Scheduler:
     """Shares one node's event loop and memory between its callers.
 
     Args:
-        memory_max: Limit in bytes on what all callers together make the node hold.
-        process: None if the process cannot be measured or is shared. The limit then rests on the accounts alone.
+        memory_max: Limit in bytes on the memory that the node holds for all callers together.
+        process: Measures the process. None if that is impossible or the process is shared; only accounts count then.
         clock: Returns seconds. It is not a CPU clock, because a slice that waits for the disk also blocks the loop.
             It times the node's own work. How long a connection has made no progress is taken from `time.monotonic`.
         is_applying: Returns whether the node is in the middle of a long command, for which all later writes wait.
@@ -524,11 +544,11 @@ class Scheduler:
         is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
         left_s: The time that is left for slices in this turn or pause.
         is_under_pressure: Whether half of the memory was in use when it was last measured. Until then nothing waits.
-        caller_count: The callers that hold memory, counted only under pressure.
-        share_bytes: The fair share of each of them.
+        caller_count: The number of callers that hold memory, or 1 if the node is not under pressure.
+        share_bytes: Each caller's fair share of the memory.
         responses_may_exceed_limit: Whether the node is full of something other than responses, such as watches, or the
             very requests that wait to be answered.
-        overcommit_bytes: What is added to the limit because nothing under way would free memory.
+        overcommit_bytes: The amount by which the limit is raised because no work in progress would free memory.
         awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
     """
 
@@ -563,7 +583,7 @@ class Scheduler:
         return self.root.held_bytes
 
     def callers(self) -> list[CallerUsage]:
-        """List the callers that have a connection, and the latest that had one."""
+        """List the callers that have a connection, and the callers that most recently lost their last connection."""
         now = self.clock()
         return [
             CallerUsage(
@@ -581,7 +601,7 @@ class Scheduler:
         ]
 
     def pool(self, port: str, wanted_bytes: int = 0) -> Group:
-        """Return the anonymous pool of a port. It may hold `wanted_bytes`, from an eighth to half of the limit."""
+        """Return a port's anonymous pool. Its limit is `wanted_bytes`, clamped to 1/8 to 1/2 of the node's limit."""
         pool = self.group(self.root, "anonymous", port)
         pool.memory_max = min(max(wanted_bytes, self.memory_max // 8), self.memory_max // 2)
         return pool
@@ -605,16 +625,18 @@ class Scheduler:
         """Return the child of `parent` with this kind and name, creating it if necessary."""
         group = parent.children.get((kind, name))
         if not isinstance(group, Group):
-            group = parent.children[kind, name] = Group(parent, kind, name)
+            group = Group(parent, kind, name)
+            parent.children[kind, name] = group
         self._idle.pop(group, None)
         return group
 
     def retire_if_idle(self, group: Group) -> None:
-        """Remember a group that has lost its last connection for a while, so that reconnecting clears no debt."""
+        """Mark a group without connections as idle. It is kept for a while, so reconnecting does not reset its tag."""
         if not group.connections:
             self._idle[group] = None
             if len(self._idle) > _IDLE_CALLERS_MAX:
-                del self._idle[oldest := next(iter(self._idle))]
+                oldest = next(iter(self._idle))
+                del self._idle[oldest]
                 assert oldest.parent is not None
                 del oldest.parent.children[oldest.kind, oldest.name]
 
@@ -641,13 +663,15 @@ class Scheduler:
 
     def enqueue(self, branch: Account | Group) -> None:
         """Enter `branch` and its ancestors in their parents' queues."""
-        while (group := branch.parent) is not None and branch.queued_in is not group:
+        group = branch.parent
+        while group is not None and branch.queued_in is not group:
             if not group.queue:
                 group.waiting_since = self.clock()
             branch.tag = max(branch.tag, group.clock - SLICE_S)
             branch.queued_in = group
             heapq.heappush(group.queue, (branch.tag, next(self._order), branch))
             branch = group
+            group = branch.parent
 
     def _start_pause(self) -> None:
         """Leave the loop to consensus and peers. Connections under their share may use one slice's time."""
@@ -656,11 +680,17 @@ class Scheduler:
         asyncio.get_running_loop().call_soon(self._continue_pause, self.clock(), _PAUSE_PASSES)
 
     def _continue_pause(self, since: float, passes: int) -> None:
-        """Count a pass. A pause lasts at most a turn, so a slow disk or a long command leaves callers their share."""
-        paused_s = self.clock() - since - (SLICE_S - self.left_s)  # without the slices that ran in the pause
-        if (passes > 0 or self._is_applying()) and paused_s < TURN_S:
+        """Extend the pause by one event loop pass, or end it and run the next turn.
+
+        A pause lasts at most `TURN_S`, so that callers get their share even with a slow disk or a long command.
+        """
+        slices_s = SLICE_S - self.left_s  # the time of the slices that ran in the pause
+        paused_s = self.clock() - since - slices_s
+        node_needs_time = passes > 0 or self._is_applying()
+        if node_needs_time and paused_s < TURN_S:
             asyncio.get_running_loop().call_soon(self._continue_pause, since, passes - 1)
             return
+
         self.left_s = min(max(paused_s, TURN_S), 2 * TURN_S)
         try:
             while self.left_s > 0:
@@ -678,18 +708,20 @@ class Scheduler:
     # Memory
 
     def measure_memory(self) -> None:
-        """Update what the accounts may hold."""
+        """Measure the process, and update the memory limit of the accounts and each caller's share."""
         root = self.root
         gauge = self.gauge
         self._measured_at = self.clock()
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes  # `Account.hold` then measures again
         gauge.measure(root.held_bytes)
+
         left_bytes = gauge.usable_bytes - gauge.missed_bytes  # memory that no account has declared lowers the limit
         floor_bytes = int(self.memory_max * FLOOR)
         limit = max(left_bytes, floor_bytes)
         root.memory_max = limit + self.overcommit_bytes
         if root.held_bytes <= limit:
             self.responses_may_exceed_limit = False
+
         self.is_under_pressure = root.held_bytes > root.memory_max * PRESSURE
         if self.is_under_pressure:
             self.caller_count = len([caller for caller in root.children.values() if caller.held_bytes])
@@ -705,7 +737,8 @@ class Scheduler:
         if not self._waits:
             self._input_progress_at = time.monotonic()
             loop.call_later(SLICE_S, self._poll_waits)
-        self._waits[woken := loop.create_future()] = wait
+        woken = loop.create_future()
+        self._waits[woken] = wait
         return woken
 
     def _poll_waits(self) -> None:
@@ -729,7 +762,7 @@ class Scheduler:
             self._close_stalled(blocked)
 
     def _schedule_poll(self, *, last_poll_s: float) -> None:
-        """Poll again so late that, however many waits there are, polling takes about a slice per turn at most."""
+        """Schedule the next poll. The delay grows with a poll's cost, so polling takes at most about a slice a turn."""
         delay_s = max(SLICE_S, last_poll_s * TURN_S / SLICE_S)
         asyncio.get_running_loop().call_later(delay_s, self._poll_waits)
 
@@ -750,12 +783,18 @@ class Scheduler:
             self._input_progress_at = time.monotonic()
 
     def _end_waits(self) -> bool:
-        """Wake those whose wait is over, starting with whoever holds least. Return whether there were any."""
-        ready = [(woken, wait.account) for woken, wait in self._waits.items() if not woken.done() and wait.is_over()]
-        for woken, account in sorted(ready, key=lambda one: (one[1].caller.held_bytes, one[1].held_bytes)):
+        """End the waits that are over, smallest memory holders first. Return whether any wait ended."""
+
+        def memory_held(woken: asyncio.Future[None]) -> tuple[int, int]:
+            account = self._waits[woken].account
+            return account.caller.held_bytes, account.held_bytes
+
+        ready = [woken for woken, wait in self._waits.items() if not woken.done() and wait.is_over()]
+        for woken in sorted(ready, key=memory_held):
             woken.set_result(None)
-            if self._waits[woken].blocks_input and account in self.awaited_since:
-                self.awaited_since[account] = time.monotonic()  # the client is not to blame for this wait
+            wait = self._waits[woken]
+            if wait.blocks_input and wait.account in self.awaited_since:
+                self.awaited_since[wait.account] = time.monotonic()  # the client is not to blame for this wait
         self._waits = {woken: wait for woken, wait in self._waits.items() if not woken.done()}
         return bool(ready)
 
@@ -768,7 +807,7 @@ class Scheduler:
         """Raise the limit by one step during a deadlock, and otherwise lower it again.
 
         All memory can be held by requests that need more before they can be served, because the gauge may lower the
-        limit after they were admitted. Nobody knows how much would suffice, so the first wait that ends stops the rise.
+        limit after they were admitted. The missing amount is unknown, so the limit rises until some wait ends.
         """
         step_bytes = self.gauge.precision_bytes
         is_deadlocked = self._needs_memory(blocked) and not self._will_free_memory(blocked)
@@ -780,8 +819,8 @@ class Scheduler:
     def _close_stalled(self, blocked: set[Account]) -> None:
         """If memory is needed, close the largest connection that holds more than its share and makes no progress.
 
-        Either its client has stopped, or the `blocked` connections hold the memory that they all have been waiting for.
-        The further the node exceeds its limit, the shorter the grace period, in case memory grows where nothing waits.
+        A connection stalls if its client has stopped, or if the `blocked` connections wait for each other's memory.
+        The grace period shrinks as the node exceeds its limit, in case some work takes memory without ever waiting.
         """
         if not self._needs_memory(blocked):
             return
@@ -790,11 +829,14 @@ class Scheduler:
         grace_s = _RECENT_S * min(1, CLOSE_AT_ONCE - in_use)
         stalled = {account for account, since in self.awaited_since.items() if now - since > grace_s} - blocked
         blocked_bytes = sum(account.held_bytes for account in blocked)
-        if now - self._input_progress_at > 2 * grace_s and blocked_bytes > self.root.memory_max * PRESSURE:
+        is_input_stuck = now - self._input_progress_at > 2 * grace_s
+        if is_input_stuck and blocked_bytes > self.root.memory_max * PRESSURE:
             stalled |= blocked
+
         victims = [account for account in stalled if not account.is_within_share() and not account.waiting]
         if victims:
-            self._cut_off(max(victims, key=lambda account: account.held_bytes), self.root)
+            largest = max(victims, key=lambda account: account.held_bytes)
+            self._cut_off(largest, self.root)
 
     def trim_pool(self, pool: Group) -> None:
         """Close the largest connections of an anonymous pool that is over its limit."""

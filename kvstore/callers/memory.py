@@ -1,9 +1,11 @@
 """Finds the memory that the accounts have missed, by measuring the process.
 
-The accounts say who holds memory, but they are estimates. They miss copies, the buffers that callers share, and what
-the allocator has not returned. The growth of the process is measured from a *baseline*: the node's own memory. That is
-unknown, so the baseline follows the uncounted memory, but slowly, and not at all while the growth is near the limit and
-callers hold some of it.
+The accounts say who holds memory, but they are estimates. They miss copies, shared buffers, and free memory that the
+allocator has not returned to the kernel.
+
+The growth of the process is measured from a *baseline*, an estimate of the node's own memory. The baseline rises slowly
+towards the amount of memory that no account has declared. It stops rising while the growth is near the limit and may
+be due to callers.
 """
 
 import math
@@ -12,7 +14,7 @@ from typing import Final, NamedTuple
 
 from kvstore.callers.thresholds import PRESSURE
 
-_STEP_BYTES: Final = 48 << 20  # what one step can allocate between two measurements: encoding the largest transaction
+_STEP_BYTES: Final = 48 << 20  # the most memory allocated between two measurements, by encoding the largest transaction
 _BASELINE_RISE_S: Final = 256  # the baseline needs this long to rise by the size of the limit
 
 
@@ -25,12 +27,12 @@ class ProcessMemory(NamedTuple):
 
 
 class MemoryGauge:
-    """Compares the growth of a process with what the accounts have declared.
+    """Compares the growth of a process with the memory that the accounts have declared.
 
     Attributes:
         usable_bytes: The limit, less the headroom for the next step.
-        precision_bytes: What the baseline may rise in a second. A smaller change is not worth a measurement.
-        missed_bytes: The growth beyond what was declared, at the last measurement.
+        precision_bytes: How far the baseline may rise in a second. A smaller change is not worth a measurement.
+        missed_bytes: How far the growth exceeded the declared memory at the last measurement.
     """
 
     def __init__(self, limit: int, process: ProcessMemory | None, clock: Callable[[], float]) -> None:
@@ -46,7 +48,7 @@ class MemoryGauge:
         self._is_near_limit = False
 
     def measure(self, held_bytes: int) -> None:
-        """Update `missed_bytes`, given what the accounts hold."""
+        """Update `missed_bytes`. `held_bytes` is the total that the accounts have declared."""
         if self._process is None:
             return
         now = self._clock()
@@ -55,10 +57,12 @@ class MemoryGauge:
         if not self._is_near_limit:
             self._raise_baseline(towards=resident - held_bytes, elapsed_s=now - self._measured_at)
         self._measured_at = now
+
         if resident - self._baseline > pressure_bytes:  # some of the growth may be free memory in the allocator
             self._process.release()
             resident = self._process.resident_bytes()
         self._baseline = min(self._baseline, resident)  # the node's own memory cannot exceed that of the process
+
         growth = int(resident - self._baseline)
         may_be_due_to_callers = held_bytes > self._headroom_bytes / 2
         self._is_near_limit = growth > pressure_bytes and may_be_due_to_callers

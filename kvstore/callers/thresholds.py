@@ -14,7 +14,7 @@ Work that frees memory waits last, so that a full node keeps moving. Each predic
 | 3/2    | OVERCOMMIT    | the limit rises this far if nothing else can go on |                          |
 | 2      | CLOSE_AT_ONCE | a stalled connection gets no more time             |                          |
 
-These move the thresholds above, or say to whom they apply. A *share* is FAIR_SHARES divided by the number of callers.
+The next constants adjust those thresholds. A caller's *share* is FAIR_SHARES divided by the number of callers.
 
 | Size | Constant         | Rule                                                                                     |
 | ---- | ---------------- | ---------------------------------------------------------------------------------------- |
@@ -38,7 +38,7 @@ CLOSE_AT_ONCE: Final = 2.0
 
 FAIR_SHARES: Final = 1 / 4
 RESERVE: Final = 1.0
-WINDOW_UPDATES: Final = 1 / 4  # the updates that would let the responses go may be behind the client's requests
+WINDOW_UPDATES: Final = 1 / 4  # the HTTP/2 window updates that unblock responses may be queued behind requests
 UNREAD_RESPONSES: Final = 1 / 64
 IN_TRANSIT: Final = 1 / 8
-FLOOR: Final = 1 / 4  # it may be the node's own memory that has grown
+FLOOR: Final = 1 / 4  # the missed memory may be the node's own, and not due to callers

@@ -1,7 +1,7 @@
 """Limits the writes that a node's callers have on their way through the log.
 
-The log is first in, first out, so whatever a flood has put there delays every later write, on every node. The window is
-wide enough to keep a cluster busy, and the callers that are writing share it equally. The rest of a flood waits here.
+The log is first in, first out, so a flood of writes in the log delays every later write, on every node. The window
+admits enough writes to keep a cluster busy, and the callers that are writing share it equally. Other writes wait here.
 
 Writes are estimated in *units*: one for each request or operation, one for every 2 KiB that it writes or reads, and
 about one for every three keys that it scans.
@@ -22,7 +22,7 @@ _RESERVE_UNITS: Final = 16
 
 
 def write_units(requests: int, size_bytes: int) -> int:
-    """Return what writes count towards the window."""
+    """Return the units of the window for this many requests with this total size."""
     return requests + size_bytes // _BYTES_PER_UNIT
 
 
@@ -31,7 +31,7 @@ class _Caller(Protocol):
 
 
 class _Account(Protocol):
-    """What the window needs of `kvstore.callers.accounts.Account`."""
+    """The members of `kvstore.callers.accounts.Account` that the window uses."""
 
     is_exempt: bool
     tag: float
@@ -44,7 +44,7 @@ class _Account(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """Admitted writes. Pass it to `WriteWindow.leave` once they are applied, or certain never to be."""
+    """The place of admitted writes in the window. Pass it to `WriteWindow.leave` once they are applied or lost."""
 
     account: _Account
     caller: object
@@ -71,8 +71,8 @@ _Waiter: TypeAlias = tuple[_Tag, _Arrival, _Account, _Units, asyncio.Future[Tick
 class WriteWindow:
     """The writes in flight from one node, by caller.
 
-    The window is about the work that a node applies in `latency_s`. Where even the fastest write takes longer, because
-    nodes are far apart or disks are slow, it grows in proportion, and so limits work and not round trips.
+    The window holds roughly the work that a node applies in `latency_s`. If even the fastest write takes longer,
+    because nodes are far apart or disks are slow, the window grows in proportion, so that throughput does not suffer.
 
     Beside its share, each caller has a small *reserve*, so that a few small writes need not wait for its large ones.
     """
@@ -125,7 +125,8 @@ class WriteWindow:
 
     def leave(self, ticket: Ticket, *, is_applied: bool) -> None:
         """Charge the ticket's writes their share of the apply time, and admit the caller's waiting writes that fit."""
-        if (caller := ticket.caller) is None:
+        caller = ticket.caller
+        if caller is None:  # an exempt account
             return
         if ticket.response_bytes:
             ticket.account.hold(-ticket.response_bytes)
@@ -133,13 +134,17 @@ class WriteWindow:
             self._measure_latency(ticket)
         if ticket.is_from_reserve:
             self._reserved[caller] -= ticket.units
-        ticket.account.charge(ticket.units * (self._unit_s - ticket.unit_s_at_entry))
+        apply_s_per_unit = self._unit_s - ticket.unit_s_at_entry
+        ticket.account.charge(ticket.units * apply_s_per_unit)
         self._shares[caller] -= ticket.units
         self._units -= ticket.units
-        while (waiting := self._waiting.get(caller)) and not self._is_full(caller):
+
+        waiting = self._waiting.get(caller)
+        while waiting and not self._is_full(caller):
             _tag, _arrival, account, units, admitted = heapq.heappop(waiting)
             if not admitted.done():
                 admitted.set_result(self._admit(account, caller, units))
+
         if not self._shares[caller]:
             del self._shares[caller]
             self._waiting.pop(caller, None)
@@ -159,14 +164,18 @@ class WriteWindow:
     def _measure_latency(self, ticket: Ticket) -> None:
         latency_s = self._clock() - ticket.entered_at
         # A write that took long because the node was applying says nothing about the network, and must not widen the
-        # window. Only the first measurement could: later ones only narrow it.
+        # window. This matters only for the first measurement, because later measurements can only narrow the window.
         was_busy = self._apply_s - ticket.apply_s_at_entry > latency_s / 4
-        if latency_s < self._latency_min_s and not (was_busy and self._latency_min_s == math.inf):
+        if was_busy and self._latency_min_s == math.inf:
+            return
+        if latency_s < self._latency_min_s:
             self._latency_min_s = latency_s
             self._scale = max(1.0, latency_s / self._latency_s)
 
     def _is_full(self, caller: object) -> bool:
-        return self._shares[caller] - self._reserved.get(caller, 0) >= WINDOW_UNITS * self._scale / len(self._shares)
+        used_units = self._shares[caller] - self._reserved.get(caller, 0)
+        allowed_units = WINDOW_UNITS * self._scale / len(self._shares)
+        return used_units >= allowed_units
 
     def _admit(self, account: _Account, caller: object, units: int, *, is_from_reserve: bool = False) -> Ticket:
         self._shares[caller] = self._shares.get(caller, 0) + units

@@ -1,8 +1,8 @@
 """Connects the server side of an HTTP/2 connection to an asyncio socket.
 
-`flush_soon` combines the output of an event loop iteration into a single write. Responses enter the socket piece by
-piece, as fast as it takes them, so that on a slow link a small response never has much ahead of it. Requests are still
-read meanwhile. Only a client that lets small responses pile up as well is no longer read.
+`flush_soon` combines the output of an event loop iteration into a single write. Large responses are written in pieces,
+as fast as the socket accepts them, so that on a slow link a small response never waits behind much data. Requests are
+still read meanwhile. Reading stops only if the client also lets small responses pile up.
 """
 
 import asyncio
@@ -45,7 +45,9 @@ class StreamWriter:
 
     async def send(self, message: ResponseData) -> None:
         """Queue `message`, then wait until the stream is writable."""
-        self._writable &= self._calls.send(self._stream_id, message)  # False if flow control blocks the stream
+        is_sent = self._calls.send(self._stream_id, message)
+        if not is_sent:  # flow control blocks the stream
+            self._writable = False
         self._flush_soon()
         if not self._writable:
             self._drain_waiter = asyncio.get_running_loop().create_future()
@@ -109,7 +111,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._scheduled = scheduled_transport(transport)
         self.account = self._scheduled.account
         self._counted_bytes = 0
-        if (sock := transport.get_extra_info("socket")) is not None:
+        sock = transport.get_extra_info("socket")
+        if sock is not None:
             limit_unsent_bytes(sock, _PIECE_BYTES)
         self.flush()
 
@@ -121,22 +124,29 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         return events
 
     def _should_stop(self) -> bool:
-        account = self.account
-        return account.is_slice_over() or (len(self._calls.events) >= _ANONYMOUS_EVENTS_MAX and account.is_anonymous)
+        if self.account.is_slice_over():
+            return True
+        return self.account.is_anonymous and len(self._calls.events) >= _ANONYMOUS_EVENTS_MAX
 
     def count_buffers(self) -> None:
-        """Update the account. The socket's write buffer counts only while it is full."""
-        if not (account := self.account).is_closed:
-            unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
-            size = self._connection.held_bytes + self.call_bytes + unsent_bytes
-            size = size if size > _UNCOUNTED_BYTES else 0
-            if size or account.unsent_bytes:
-                unsent_bytes += self._connection.unsent_response_bytes
-                if unsent_bytes != account.unsent_bytes:
-                    account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=account.reserved_bytes)
-            if change := size - self._counted_bytes:
-                self._counted_bytes = size
-                account.hold(change)
+        """Charge the account for the connection's buffers. The socket's write buffer counts only while it is full."""
+        account = self.account
+        if account.is_closed:
+            return
+        unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
+        size = self._connection.held_bytes + self.call_bytes + unsent_bytes
+        if size <= _UNCOUNTED_BYTES:
+            size = 0
+
+        if size or account.unsent_bytes:
+            unsent_bytes += self._connection.unsent_response_bytes
+            if unsent_bytes != account.unsent_bytes:
+                account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=account.reserved_bytes)
+
+        change = size - self._counted_bytes
+        if change:
+            self._counted_bytes = size
+            account.hold(change)
 
     def pause_writing(self) -> None:
         """Hold back responses, because the write buffer is full."""
@@ -149,21 +159,26 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         if not self._transport.is_closing():
             self._transport.resume_reading()
         self._is_write_buffer_full = False
-        self.count_buffers()  # which notes the progress
+        self.count_buffers()  # this also records that the client has made progress
         self._make_room()
         self.flush_soon()
 
     def _make_room(self) -> None:
         """Let the next piece of the queued responses into the output."""
         for stream_id in self._connection.set_room(_PIECE_BYTES):
-            if (stream := self._streams.get(stream_id)) is not None:
-                stream.resume()
+            self._resume_stream(stream_id)
+
+    def _resume_stream(self, stream_id: int) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is not None:
+            stream.resume()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the open calls and report that the socket is closed."""
         self._connection.close()
         self._close_waiter.set_result(None)
-        on_closed, self._on_closed = self._on_closed, lambda: None  # a reference cycle would keep the buffers alive
+        on_closed = self._on_closed
+        self._on_closed = lambda: None  # a reference cycle would keep the buffers alive
         on_closed()
 
     def flush_soon(self) -> None:
@@ -201,13 +216,20 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
                 break
         else:
             self.flush_soon()
+
         if self._connection.closed and not self._lingering and not self._transport.is_closing():
-            # Half-close: closing a socket with unread input sends a TCP reset, which can discard output in flight.
-            self._lingering = True
-            if self._transport.can_write_eof():
-                with contextlib.suppress(OSError):  # the client may have disconnected
-                    self._transport.write_eof()
-            else:
-                self._transport.close()  # TLS sends close_notify and waits for the client to do the same
-            self._loop.call_later(_LINGER_S, self._transport.abort)
+            self._linger()
         self.count_buffers()
+
+    def _linger(self) -> None:
+        """Half-close the socket, and abort the connection after `_LINGER_S`.
+
+        Closing a socket with unread input would send a TCP reset, which can discard output in flight.
+        """
+        self._lingering = True
+        if self._transport.can_write_eof():
+            with contextlib.suppress(OSError):  # the client may have disconnected
+                self._transport.write_eof()
+        else:
+            self._transport.close()  # TLS sends close_notify and waits for the client to do the same
+        self._loop.call_later(_LINGER_S, self._transport.abort)

@@ -2,8 +2,8 @@
 
 A connection counts toward the limit from the moment it is accepted, before any TLS handshake. `loop.create_server`
 cannot count that early, and may accept a whole backlog before any of our code runs, so the accept loop is our own. At
-the limit, a new connection replaces an anonymous one, an idle one, or one of a caller that has more than half of them.
-Otherwise it is closed.
+the limit, a new connection replaces a connection that is anonymous, is idle, or belongs to a caller with more than half
+of all connections. If there is no such connection, the new connection is closed.
 
 Each connection gets an account in the port's anonymous pool. Accepting, the TLS handshake and all input are slices of
 that pool until the caller logs in; see `kvstore.callers`. While the pool's memory is used up, new connections wait in
@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 from kvstore.callers import Account, Group, Scheduler
 from kvstore.net import unix
 from kvstore.net.scheduled import ScheduledTransport
-from kvstore.net.tls import CertificateCheck, TlsCredentials, TlsError, TlsTransport
+from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
 from kvstore.system import platform
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ _STARTING_MAX: Final = 16  # connections of one host that compete to begin a han
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
-_TLS_BYTES: Final = 40 << 10  # what TLS adds to that
+_TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
 _ANONYMOUS_DIVISOR: Final = 8  # anonymous connections beyond this fraction of the limit are the first to be evicted
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
@@ -78,7 +78,8 @@ def connection_limits() -> ConnectionLimits:
     peers = min(max(descriptors // 8, 32), 256)
     reserve = min(max(descriptors // 8, 80), 512)
     clients = min(max(descriptors - peers - reserve, 1), 16384)
-    return ConnectionLimits(clients=clients, peers=peers, probes=min(max(descriptors // 64, 16), 256))
+    probes = min(max(descriptors // 64, 16), 256)
+    return ConnectionLimits(clients=clients, peers=peers, probes=probes)
 
 
 def is_wildcard(host: str) -> bool:
@@ -119,7 +120,7 @@ def bind_socket(address: str) -> socket.socket:
 
 
 class Evictable(Protocol):
-    """What a `Listener` needs from the asyncio protocol of each connection."""
+    """The methods that a `Listener` needs from the asyncio protocol of each connection."""
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request (0 if there was none), or None while one is being served."""
@@ -135,18 +136,20 @@ class _Connection:
     host: str
     accepted_at: float
     grace_from: float
-    """The loop time since which the client has had its chance to log in."""
+    """The loop time at which the client's grace period for logging in started."""
     account: Account = field(init=False)
     transport: asyncio.Transport | None = None
     """None until the TLS handshake, if any, is complete."""
     handshake: asyncio.Task[None] | None = None
 
     def idle_since(self) -> float | None:
-        since = 0.0 if (protocol := self._protocol()) is None else protocol.idle_since()
+        protocol = self._protocol()
+        since = 0.0 if protocol is None else protocol.idle_since()
         return None if since is None else max(since, self.accepted_at)
 
     def evict(self, reason: str) -> None:
-        if (protocol := self._protocol()) is not None:
+        protocol = self._protocol()
+        if protocol is not None:
             protocol.evict(reason)
             return
         if self.transport is not None:  # it is closing, but may wait for ever to write its buffer
@@ -179,7 +182,7 @@ class Listener:
             connection has ended.
         scheduler: Charges the connections.
         name: Names the port's anonymous pool.
-        limit: Maximum number of connections. It is lowered to as many idle ones as the memory limit allows.
+        limit: Maximum number of connections. It is lowered if that many idle connections exceed the memory limit.
         tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
         check_certificate: Returns why a verified client certificate must still be rejected, or None to accept it.
     """
@@ -231,9 +234,9 @@ class Listener:
             listening.close()
             raise
         self._sockets[listening] = tls
-        idle_bytes = CONNECTION_BYTES + (0 if tls is None else _TLS_BYTES)
-        self._limit = min(self._limit, self._scheduler.memory_max // idle_bytes)
-        return unix.host_and_port(listening.getsockname())[1]
+        self._limit = min(self._limit, self._scheduler.memory_max // _idle_bytes(tls))
+        _, port = unix.host_and_port(listening.getsockname())
+        return port
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Begin to accept connections on every address given to `listen`."""
@@ -256,7 +259,8 @@ class Listener:
         await asyncio.gather(*self._establishing.values(), return_exceptions=True)
 
     async def _accept_in_turns(self, listening: socket.socket) -> None:
-        account = self._scheduler.shared_account(self._scheduler.group(self._pool, "node", "accept"))
+        group = self._scheduler.group(self._pool, "node", "accept")
+        account = self._scheduler.shared_account(group)
         await account.spawn(self._accept_loop(listening))
 
     async def _accept_loop(self, listening: socket.socket) -> None:
@@ -274,23 +278,29 @@ class Listener:
 
     async def _accept(self, listening: socket.socket) -> None:
         sock, remote = listening.accept()
-        host = unix.host_and_port(remote)[0].removeprefix("::ffff:")
+        host, _ = unix.host_and_port(remote)
+        host = host.removeprefix("::ffff:")  # an IPv4 client of a dual-stack socket
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(sock)
             await self._wait_for_room_in_pool()
-            if not await self._admit(host, port=unix.host_and_port(listening.getsockname())[1]):
+            _, port = unix.host_and_port(listening.getsockname())
+            is_admitted = await self._admit(host, port=port)
+            if not is_admitted:
                 return
             cleanup.pop_all()
+
         sock.setblocking(False)
         platform.set_tcp_timeout(sock, self._tcp_timeout_s)
         now = asyncio.get_running_loop().time()
         connection = _Connection(sock, remote, host, accepted_at=now, grace_from=now)
         self._connections[connection] = None
-        account = connection.account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
+
+        account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
+        connection.account = account
         self._by_account[account] = connection
         tls = self._sockets[listening]
         self._establishing[connection] = account.spawn(self._establish(connection, tls))
-        account.hold(CONNECTION_BYTES + (0 if tls is None else _TLS_BYTES))
+        account.hold(_idle_bytes(tls))
 
     async def _wait_for_room_in_pool(self) -> None:
         """Wait until an eighth of the anonymous pool's memory is free, as room for the connections' input.
@@ -299,7 +309,8 @@ class Listener:
         """
         while self._pool.held_bytes > self._pool.memory_max * 7 / 8:
             oldest = self._by_account[self._pool.pick_victim()]
-            if oldest.account.waiting or asyncio.get_running_loop().time() < oldest.grace_from + _LOGIN_GRACE_S:
+            is_in_grace_period = asyncio.get_running_loop().time() < oldest.grace_from + _LOGIN_GRACE_S
+            if oldest.account.waiting or is_in_grace_period:
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)
             else:
                 logger.warning(
@@ -319,6 +330,7 @@ class Listener:
                 arrived_at = math.inf  # the new connection will find room, so it waits for as long as that takes
             else:
                 idle = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)
+
             victim = min(idle, key=idle.__getitem__, default=None)
             if victim is not None and idle[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
@@ -337,7 +349,9 @@ class Listener:
         """
         callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
         caller = max(callers, key=lambda group: group.connections)
-        if 2 * caller.connections <= self._limit or (caller.kind != "user" and caller.name == for_host):
+        is_hoarding = 2 * caller.connections > self._limit
+        is_same_host = caller.kind != "user" and caller.name == for_host
+        if not is_hoarding or is_same_host:
             return {}
         victim = self._by_account.get(caller.pick_victim())
         return {} if victim is None else {victim: victim.accepted_at}
@@ -352,10 +366,16 @@ class Listener:
             return transport
 
         try:
-            if tls is None or (tls.config.accepts_plaintext and not await _starts_with_tls(connection)):
+            if tls is not None and tls.config.accepts_plaintext:
+                client_uses_tls = await _starts_with_tls(connection)
+                if not client_uses_tls:
+                    tls = None
+            if tls is None:
                 connection.transport = await connect(make_protocol())
                 return
-            await connect(tls_transport := TlsTransport(tls))
+
+            tls_transport = TlsTransport(tls)
+            await connect(tls_transport)
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(tls_transport.abort)
                 await self._handshake(connection, tls_transport, tls)
@@ -370,6 +390,9 @@ class Listener:
                 self._release(connection)
 
     async def _handshake(self, connection: _Connection, tls_transport: TlsTransport, tls: TlsCredentials) -> None:
+        def rejection_reason(certificate: Certificate) -> str | None:
+            return self._check_certificate(certificate) or tls.disallowed_name_reason(certificate)
+
         connection.handshake = asyncio.current_task()
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
@@ -378,9 +401,7 @@ class Listener:
             await self._wait_to_start(connection.account)
             connection.grace_from = asyncio.get_running_loop().time()
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
-                await tls_transport.handshake(
-                    lambda certificate: self._check_certificate(certificate) or tls.disallowed_name_reason(certificate)
-                )
+                await tls_transport.handshake(rejection_reason)
         except TlsError as error:
             tls.handshake_failures += 1
             _, port, *_ = tls_transport.get_extra_info("sockname") or ("", 0)
@@ -391,9 +412,9 @@ class Listener:
             connection.handshake = None
 
     async def _wait_to_start(self, account: Account) -> None:
-        """Wait for a slice in which to begin a handshake. In a crowd, the connections that have begun go first.
+        """Wait for a slice in which to begin a handshake. If many wait, the handshakes already in progress go first.
 
-        Otherwise thousands would each take their costly first step before any took its second, and then time out.
+        Otherwise thousands of handshakes would take their costly first step before any took its second, and time out.
         """
         starting = self._starting.setdefault(account.host, asyncio.Semaphore(_STARTING_MAX))
         is_crowded = starting.locked()
@@ -417,7 +438,13 @@ class Listener:
     def _release(self, connection: _Connection) -> None:
         if connection in self._connections:
             connection.account.close()
-            del self._connections[connection], self._by_account[connection.account]
+            del self._connections[connection]
+            del self._by_account[connection.account]
+
+
+def _idle_bytes(tls: TlsCredentials | None) -> int:
+    """Return the approximate memory of an idle connection."""
+    return CONNECTION_BYTES if tls is None else CONNECTION_BYTES + _TLS_BYTES
 
 
 async def _starts_with_tls(connection: _Connection) -> bool:
@@ -436,7 +463,8 @@ def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connectio
     idle = {}
     for connection in list(islice(connections, _EVICTION_SAMPLE)):
         connections.move_to_end(connection)
-        if (since := connection.idle_since()) is not None:
+        since = connection.idle_since()
+        if since is not None:
             idle[connection] = since
     return idle
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 NODES_MAX: Final = 9
-_SIDE: Final = NODES_MAX + 1
+_SIDE: Final = NODES_MAX + 1  # the side of the square matrix of links, which is indexed by node ids
 
 
 class Partitions:
@@ -19,7 +19,9 @@ class Partitions:
 
     def can_send(self, sender: int, receiver: int) -> bool:
         """Return whether messages on this link are delivered."""
-        return max(sender, receiver) > NODES_MAX or not self._is_blocked[sender * _SIDE + receiver]
+        if max(sender, receiver) > NODES_MAX:
+            return True
+        return not self._is_blocked[sender * _SIDE + receiver]
 
     def block(self, links: Iterable[tuple[int, int]]) -> None:
         """Block each (sender, receiver) link."""

@@ -45,12 +45,16 @@ def free_base_port(*, nodes: int = 3) -> ReservedBasePort:
         OSError: If no free block is found.
     """
     rng = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
-    for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * _NODES_PER_BLOCK), k=200):
+    bases = range(10_000, 32_000, PORTS_PER_NODE * _NODES_PER_BLOCK)
+    for base in rng.sample(bases, k=200):
         try:
             reserved = ReservedBasePort(base)
         except OSError:
             continue
-        ports = (base + PORTS_PER_NODE * i + offset for i in range(nodes) for offset in _CLIENT_AND_PEER_OFFSETS)
+        ports = []
+        for index in range(nodes):
+            first_port = base + PORTS_PER_NODE * index
+            ports += [first_port + offset for offset in _CLIENT_AND_PEER_OFFSETS]
         if all(is_free(f"{HOST}:{port}") for port in ports):
             return reserved
     raise OSError("found no free ports between 10000 and 32000")
@@ -65,7 +69,7 @@ def check_bind(address: str) -> str | None:
     """Return why a server on this machine could not listen on `HOST:PORT` now, or None if it could."""
     try:
         bind_socket(address).close()
-    except (socket.gaierror, UnicodeError):  # the latter for a name with an empty or overlong label
+    except (socket.gaierror, UnicodeError):  # a name with an empty or overlong label raises UnicodeError
         return "the host name does not resolve"
     except OSError as error:
         causes: dict[int | None, str] = {

@@ -1,4 +1,4 @@
-"""Looks up host names without the event loop, and so that no name waits for another."""
+"""Looks up host names on separate threads, so that a slow lookup delays neither the event loop nor other lookups."""
 
 import asyncio
 import ipaddress
@@ -14,7 +14,7 @@ _PATIENCE_S: Final = 0.25  # how long to wait for a name's new addresses, if ear
 
 
 def look_up(host: str) -> list[str]:
-    """Return a host's IP addresses. IPv4 comes first, as that is what a node binds if its name has both kinds.
+    """Return a host's IP addresses. IPv4 comes first, because a node binds IPv4 if its name has both kinds.
 
     This blocks for as long as the name server takes.
 
@@ -23,8 +23,10 @@ def look_up(host: str) -> list[str]:
         UnicodeError: If it has an empty or overlong label.
     """
     found = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)
-    found.sort(key=lambda info: info[0] != socket.AF_INET)
-    return list(dict.fromkeys(str(info[4][0]) for info in found))
+    ipv4 = [address for family, *_, address in found if family == socket.AF_INET]
+    others = [address for family, *_, address in found if family != socket.AF_INET]
+    ip_addresses = [str(ip_address) for ip_address, *_ in ipv4 + others]
+    return list(dict.fromkeys(ip_addresses))  # without duplicates
 
 
 def is_ip_address(host: str) -> bool:
@@ -40,14 +42,15 @@ async def resolve_listener(address: str) -> str:
     host, _, port = address.rpartition(":")
     if address.startswith(unix.SCHEME) or is_wildcard(host) or is_ip_address(host):
         return address
-    return f"{(await run_in_own_thread(look_up, host))[0]}:{port}"
+    ip_addresses = await run_in_own_thread(look_up, host)
+    return f"{ip_addresses[0]}:{port}"
 
 
 class Resolver:
     """Resolves the names that a node dials. Each name has at most one lookup under way, on a thread of its own.
 
-    While the name server is slow or unreachable, a name keeps its last addresses. They may be another host's by now,
-    which the handshake would show.
+    While the name server is slow or unreachable, a name keeps its last addresses. If an address has since moved to
+    another host, the peer handshake detects that.
     """
 
     def __init__(self) -> None:
@@ -55,7 +58,7 @@ class Resolver:
         self._addresses: dict[str, list[str]] = {}
 
     async def resolve(self, host: str) -> list[str]:
-        """Do what `look_up` does. If the caller gives up, the lookup continues, and a later call gets its result."""
+        """Return a host's IP addresses, like `look_up`. If this is cancelled, the lookup continues for a later call."""
         if is_ip_address(host):
             return [host]
         if host not in self._lookups:

@@ -1,4 +1,4 @@
-"""The layer directly above an accepted socket, which hands its input on only when it is the caller's turn."""
+"""The layer directly above an accepted socket. It delivers the socket's input only when it is the caller's turn."""
 
 import asyncio
 import logging
@@ -19,7 +19,7 @@ _UPLOAD_COPIES: Final = 2  # an upload reserves twice its size, to leave room fo
 
 
 class _ReadBuffer(threading.local):
-    """Shared by the sockets of an event loop, each of which copies its input out before the next is read."""
+    """One buffer for all sockets of an event loop. Each socket's input is copied out before the next socket is read."""
 
     def __init__(self) -> None:
         self.view = memoryview(bytearray(_READ_BYTES_MAX))
@@ -45,9 +45,9 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self.account = account
         self._peername = peername
         self._protocol = protocol
-        self._steps: deque[tuple[Callable[[], object], int]] = deque()  # with the bytes that each holds
+        self._steps: deque[tuple[Callable[[], object], int]] = deque()  # (queued input or parsing, its size in bytes)
         self._is_waiting = False  # whether `_steps` wait for their turn; the socket is not read meanwhile
-        self._is_paused = False  # by the layer above
+        self._is_paused = False  # whether the layer above has called `pause_reading`
         self._memory_wait: asyncio.Task[None] | None = None
         # The most memory to wait for. A larger amount may never be free at once.
         self._awaitable_bytes = account.scheduler.gauge.usable_bytes // 2
@@ -69,22 +69,24 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         size = _UPLOAD_COPIES * missing_bytes
         if size <= account.reserved_bytes:
             self._reserve(size)
-        elif missing_bytes > _LARGE_UPLOAD_BYTES and not (account.is_anonymous or account.is_closed):
-            if account.can_reserve_upload(size - account.reserved_bytes):
-                self._reserve(size)
-            else:
-                self._reserve(0)  # release first, or connections could wait for each other's reservations
-                self._wait_for_memory(
-                    lambda: account.can_reserve_upload(min(size, self._awaitable_bytes)), reserve_bytes=size
-                )
+            return
+        if missing_bytes <= _LARGE_UPLOAD_BYTES or account.is_anonymous or account.is_closed:
+            return
+
+        if account.can_reserve_upload(size - account.reserved_bytes):
+            self._reserve(size)
+        else:
+            self._reserve(0)  # release first, or connections could wait for each other's reservations
+            awaited_bytes = min(size, self._awaitable_bytes)
+            self._wait_for_memory(lambda: account.can_reserve_upload(awaited_bytes), reserve_bytes=size)
 
     def can_expect(self, missing_bytes: int) -> bool:
         """Return whether the memory for `missing_bytes` more of an upload is available, or small enough to wait for."""
         size = _UPLOAD_COPIES * missing_bytes
         reserved_bytes = self.account.reserved_bytes
-        return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.can_reserve_upload(
-            size - reserved_bytes
-        )
+        if size <= max(reserved_bytes, self._awaitable_bytes):
+            return True
+        return self.account.can_reserve_upload(size - reserved_bytes)
 
     @property
     def is_waiting_for_memory(self) -> bool:
@@ -126,7 +128,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         before = account.held_bytes - account.unsent_bytes
 
         def may_continue() -> bool:
-            return account.held_bytes - account.unsent_bytes <= before or account.can_read_input()
+            is_freed = account.held_bytes - account.unsent_bytes <= before
+            return is_freed or account.can_read_input()
 
         step()
         if not account.is_closed and not may_continue():
@@ -152,20 +155,22 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._protocol.connection_made(self)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Return the buffer for one read. Under memory pressure, it shrinks to a connection's share of what is free."""
+        """Return the buffer for one read. Under pressure, it shrinks to one connection's share of the free memory."""
         account = self.account
         if account.is_anonymous:  # TLS decrypts a whole read without pausing, and tiny records are slow
             return _read_buffer.view[:_READ_BYTES_MIN]
         if account.scheduler.is_under_pressure and not account.is_exempt:
             root = account.scheduler.root
             free_bytes = int(root.memory_max - root.held_bytes) // (root.connections + 1)
-            return _read_buffer.view[: max(_READ_BYTES_MIN, free_bytes, account.reserved_bytes // _UPLOAD_COPIES)]
+            expected_bytes = account.reserved_bytes // _UPLOAD_COPIES
+            size = max(_READ_BYTES_MIN, free_bytes, expected_bytes)
+            return _read_buffer.view[:size]
         return _read_buffer.view
 
     def buffer_updated(self, size: int) -> None:
         """Hand the input on now if it is the caller's turn, and otherwise later."""
         account = self.account
-        scheduler = self.account.scheduler
+        scheduler = account.scheduler
         data = bytes(_read_buffer.view[:size])
         if self._is_waiting or (scheduler.is_contended and account.must_wait()):
             self._steps.append((partial(self._deliver, data), size))
@@ -242,7 +247,9 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         """Return information about the socket."""
         if name == "peername":
             return self._peername
-        return self if name == "scheduled_transport" else self._socket.get_extra_info(name, default)
+        if name == "scheduled_transport":
+            return self
+        return self._socket.get_extra_info(name, default)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         """Return the layer above."""

@@ -33,7 +33,9 @@ def close(listening: socket.socket) -> None:
 
 
 def host_and_port(address: object) -> tuple[str, int]:
-    """Return the first two parts of an IP socket's address, ("local", 0) for a Unix socket's, or ("unknown", 0)."""
+    """Return the host and port of a socket address: ("local", 0) for a Unix socket, and ("unknown", 0) for None."""
     if isinstance(address, tuple):
         return address[0], address[1]
-    return "local" if isinstance(address, str | bytes) else "unknown", 0
+    if isinstance(address, str | bytes):
+        return "local", 0
+    return "unknown", 0

@@ -26,7 +26,7 @@ from kvstore.system.safe_paths import open_unplanted
 
 Event = Literal["login", "login_failed", "denied", "admin"]
 
-# (bytes in a burst, bytes per second). Callers who have not logged in need a week to fill the old files.
+# (bytes in a burst, bytes per second). At these rates, anonymous callers need a week to fill all rotated files.
 _BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "denied": (64 << 10, 50)}
 _FILE_BYTES_MAX: Final = 16 << 20
 _OLD_FILES_MAX: Final = 4
@@ -85,7 +85,7 @@ class _RotatingFile:
 
 
 class AuditLog:
-    """Writes audit records in the background. No request waits for its record, or fails if that is lost.
+    """Writes audit records in the background. A request neither waits for its record nor fails if the record is lost.
 
     Args:
         path: The file, which is created with the first record and rotated by size. `-` is standard error, and None
@@ -107,6 +107,7 @@ class AuditLog:
         if budget.bytes <= 0:
             budget.suppressed += 1
             return
+
         line: dict[str, object] = {"time": datetime.now(UTC).isoformat(timespec="milliseconds"), "event": event}
         line |= {name: text[:_TEXT_LENGTH_MAX] for name, text in fields.items()}
         if request is not None:
@@ -114,6 +115,7 @@ class AuditLog:
         if budget.suppressed:
             line["suppressed"] = budget.suppressed
             budget.suppressed = 0
+
         text = json.dumps(line)
         budget.bytes -= len(text)
         if self._writer is not None:
@@ -124,10 +126,11 @@ class AuditLog:
             return _Budget(math.inf, 0.0)
         burst, bytes_per_s = _BUDGETS[event]
         now = time.monotonic()
-        # The user of a failed login is only a claim.
+        # A failed login can name any user, so it must not use up that user's budget.
         payer = "" if event == "login_failed" else user
         budget = self._budgets.setdefault((event, payer), _Budget(burst, now))
-        budget.bytes = min(burst, budget.bytes + (now - budget.updated_at) * bytes_per_s)
+        earned_bytes = (now - budget.updated_at) * bytes_per_s
+        budget.bytes = min(burst, budget.bytes + earned_bytes)
         budget.updated_at = now
         return budget
 
@@ -138,13 +141,14 @@ class AuditLog:
 
 
 def _describe(value: Any) -> object:
+    """Convert a message or a field's value for JSON, keeping only `_FIELDS` and truncating long values."""
     match value:
         case Message():
             fields = {field.name: _describe(item) for field, item in value.ListFields() if field.name in _FIELDS}
             for field in value.DESCRIPTOR.fields:  # `ListFields` omits zero enum values, such as the permission READ
                 if field.name in _FIELDS and field.enum_type is not None:
                     enum_value = field.enum_type.values_by_number.get(getattr(value, field.name))
-                    fields[field.name] = enum_value and enum_value.name
+                    fields[field.name] = None if enum_value is None else enum_value.name
             return fields
         case bytes():
             return value[:_TEXT_LENGTH_MAX].decode(errors="backslashreplace")

@@ -62,7 +62,7 @@ class AuthInterceptor(Service):
         )
 
     def identify(self, context: Context) -> bool:
-        """Charge the connection to its caller if the local state knows that caller, and return whether it does."""
+        """Charge the connection to its caller. Return False if the local state does not know that caller."""
         if self._backend.store.auth.is_enabled:
             try:
                 self._identify(Policy.USER, find_token(context), context)
@@ -79,8 +79,9 @@ class AuthInterceptor(Service):
             context.account.log_in("")
             return
         context.audit = partial(self._record, method)
+        login_policy = Policy.USER if method.policy is Policy.ROOT else method.policy  # the handler checks for root
         try:
-            await self._enforce_policy(Policy.USER if method.policy is Policy.ROOT else method.policy, context)
+            await self._enforce_policy(login_policy, context)
         except ApiError as error:
             if error.message in ACCESS_DENIED_MESSAGES:
                 if context.account.caller.kind == "host":  # it connected before authentication was enabled
@@ -103,6 +104,7 @@ class AuthInterceptor(Service):
             policy = Policy.ROOT
         is_audited = False
         context.audit = lambda context, outcome, _part: self._record(method, context, outcome, request)
+
         try:
             await self._enforce_policy(policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
@@ -147,7 +149,7 @@ class AuthInterceptor(Service):
                     if needs_root:
                         self._backend.store.auth.check_root(context.principal)
                     yield response
-                    del response  # or an idle stream would keep it, uncounted
+                    del response  # an idle stream must not keep memory that is no longer charged
         except ApiError as error:
             context.audit_denial(error.message)
             raise
@@ -183,6 +185,7 @@ class AuthInterceptor(Service):
         # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
+
         token = find_token(context)
         context.policy = policy
         try:
@@ -209,10 +212,13 @@ class AuthInterceptor(Service):
             principal = ANONYMOUS if user is None else user.id
         context.principal = principal
         context.user = "" if user is None else user.name
+
         if not auth.is_enabled:
             return
-        if user is None and (token or context.caller.common_name):
-            raise InvalidToken if token else PermissionDenied
+        if user is None and token:
+            raise InvalidToken
+        if user is None and context.caller.common_name:
+            raise PermissionDenied
         permissions = auth.permissions(principal)  # raises if the caller is anonymous
         if policy is Policy.ROOT and not permissions.is_root:
             raise PermissionDenied
@@ -224,6 +230,7 @@ class AuthInterceptor(Service):
             if self._last_polls.get(context.account) == poll:
                 return
             self._last_polls[context.account] = poll
+
         user = context.user
         if isinstance(request, rpc.AuthenticateRequest):
             auth = self._backend.store.auth
@@ -232,7 +239,9 @@ class AuthInterceptor(Service):
             event = "login" if outcome == "ok" else "login_failed"
             user = request.name if request.name in auth.users else ""  # it may be a password typed as the name
             request = None
+
         caller = context.caller
         source = {"user": user, "address": caller.address, "certificate": caller.common_name}
         path = UNARY_PATHS.get(type(request), method.path) if method.is_multiplexed else method.path
-        self._audit.record(event, request, method=path.rpartition("/")[2], outcome=outcome, **source)
+        _, _, method_name = path.rpartition("/")
+        self._audit.record(event, request, method=method_name, outcome=outcome, **source)

@@ -4,11 +4,12 @@ One thread computes one hash at a time, and after a wrong password it sleeps for
 flood of guesses therefore takes at most half a core and the memory of one hash.
 
 Client hosts take turns at the thread. Within a host, the connection with the fewest failed and waiting logins goes
-first, and then the user name with the fewest waiting. Other logins thus wait for a few hashes, not for the whole flood.
+first. Ties go to the user name with the fewest waiting logins. A legitimate login thus waits for a few hashes, not for
+the whole flood.
 
-A correct password is remembered, and needs no hash the next time. Such a login still waits for those ahead of it, or an
-attacker could tell that every guess which is not answered at once is wrong. But it holds up nobody behind it, so a
-fleet that reconnects logs in all at once.
+A correct password is remembered, and needs no hash the next time. A login with a remembered password still waits for
+its turn. Otherwise an attacker would know that any guess without an immediate answer is wrong. But such a login passes
+its turn on immediately, so many clients that reconnect together do not delay each other.
 """
 
 import asyncio
@@ -39,6 +40,8 @@ def hash_password(password: str) -> str:
 
 
 class _Login(NamedTuple):
+    """A place in the queue for the hashing thread. `turn` completes when the login reaches the front."""
+
     account: Account
     user: str
     needs_thread: Callable[[], bool]
@@ -50,8 +53,8 @@ class PasswordChecker:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
-        self._waiting: dict[str, dict[_Login, None]] = {}  # by host, the next one first
-        self._running: _Login | None = None
+        self._waiting: dict[str, dict[_Login, None]] = {}  # an ordered set for each host; the first host is served next
+        self._running: _Login | None = None  # the login that may use the thread now
         self._failures: WeakKeyDictionary[Account, int] = WeakKeyDictionary()
         # etcd's clients log in again for every stream, so correct passwords are remembered, as keyed digests.
         self._digest_key = secrets.token_bytes()
@@ -61,30 +64,35 @@ class PasswordChecker:
     async def wait_in_queue(
         self, account: Account, user: str, *, needs_thread: Callable[[], bool] = lambda: True
     ) -> AsyncIterator[bool]:
-        """Wait for a turn to call `hash` or `verify` for `user`. The connection's account bounds how many wait.
+        """Wait for a turn to call `hash` or `verify` for `user`. The memory limit of accounts bounds the queue.
 
         Yields:
-            What `needs_thread` returned when the turn came. If False, the turn has already passed to the next login.
+            Whether the caller may use the thread. If `needs_thread` returns False when the turn comes, this is False,
+            and the turn has already passed to the next login.
         """
-        login = _Login(account, user, needs_thread, asyncio.get_running_loop().create_future())
-        self._waiting.setdefault(account.host, {})[login] = None
+        turn = asyncio.get_running_loop().create_future()
+        login = _Login(account, user, needs_thread, turn)
+        host_logins = self._waiting.setdefault(account.host, {})
+        host_logins[login] = None
+
         try:
             if self._running is None:
-                self._call_next()
+                self._pass_turn()
             await login.turn
             yield self._running is login
         finally:
             self._dequeue(login)
             if self._running is login:
-                self._call_next()
+                self._pass_turn()
 
-    def _call_next(self) -> None:
-        """Give the turn to one login after another, until one needs the thread."""
+    def _pass_turn(self) -> None:
+        """Wake the waiting logins in order, up to and including the first login that needs the thread."""
         self._running = None
         while self._waiting:
             host = next(iter(self._waiting))
-            logins = self._waiting[host] = self._waiting.pop(host)  # the host moves to the end
-            for login in self._sort(list(logins)):
+            logins = self._waiting.pop(host)
+            self._waiting[host] = logins  # the host moves to the end of the queue
+            for login in self._sort_by_priority(list(logins)):
                 self._dequeue(login)
                 if login.turn.cancelled():
                     continue
@@ -99,14 +107,20 @@ class PasswordChecker:
         if not logins:
             self._waiting.pop(login.account.host, None)
 
-    def _sort(self, logins: list[_Login]) -> list[_Login]:
-        by_account = Counter(login.account for login in logins)
-        by_user = Counter(login.user for login in logins)
-        by_account.update({account: self._failures.get(account, 0) for account in by_account})
-        return sorted(logins, key=lambda login: (by_account[login.account], by_user[login.user]))
+    def _sort_by_priority(self, logins: list[_Login]) -> list[_Login]:
+        """Return one host's logins in the order in which they get their turns."""
+        waiting_by_account = Counter(login.account for login in logins)
+        waiting_by_user = Counter(login.user for login in logins)
+        failed_by_account = {account: self._failures.get(account, 0) for account in waiting_by_account}
+
+        def rank(login: _Login) -> tuple[int, int]:
+            attempts = waiting_by_account[login.account] + failed_by_account[login.account]
+            return attempts, waiting_by_user[login.user]
+
+        return sorted(logins, key=rank)
 
     def is_remembered(self, password_hash: str | None, password: str) -> bool:
-        """Return whether `verify` has found the password correct. Act on this only in a login's turn."""
+        """Return whether `verify` has found the password correct. A login must still wait for its turn."""
         return (password_hash, self._digest(password)) in self._verified
 
     def _digest(self, password: str) -> bytes:
@@ -119,11 +133,13 @@ class PasswordChecker:
     async def verify(self, password_hash: str | None, password: str) -> bool:
         """Return whether the password matches.
 
-        For an unknown user, `password_hash` is None. That takes as long as a wrong password, to hide which users exist.
+        For an unknown user, pass None as `password_hash`. The check then takes as long as for a wrong password, so that
+        its duration does not reveal which users exist.
         """
         is_correct = await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
         if not is_correct and self._running is not None:
-            self._failures[self._running.account] = self._failures.get(self._running.account, 0) + 1
+            account = self._running.account
+            self._failures[account] = self._failures.get(account, 0) + 1
         return is_correct
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
@@ -131,11 +147,16 @@ class PasswordChecker:
         if password_hash:
             with suppress(VerificationError):
                 _HASHER.verify(password_hash, password)
-                if len(self._verified) >= _REMEMBERED_PASSWORDS_MAX:
-                    self._verified.clear()
-                self._verified.add((password_hash, self._digest(password)))
+                self._remember(password_hash, password)
                 return True
         else:
-            hash_password(password)
-        time.sleep(time.thread_time() - started_s)
+            hash_password(password)  # only to take as long as a verification
+
+        hashing_s = time.thread_time() - started_s
+        time.sleep(hashing_s)  # limits wrong guesses to half a core
         return False
+
+    def _remember(self, password_hash: str, password: str) -> None:
+        if len(self._verified) >= _REMEMBERED_PASSWORDS_MAX:
+            self._verified.clear()
+        self._verified.add((password_hash, self._digest(password)))

@@ -55,10 +55,9 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
         try:
             await backend.wait_for_read_index()
             if ROOT in backend.store.auth.users:
+                command = AuthCommand(reset_root_password=password_hash)
                 # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.
-                await backend.write(
-                    Entry(auth=AuthCommand(reset_root_password=password_hash), principal=INTERNAL_PRINCIPAL)
-                )
+                await backend.write(Entry(auth=command, principal=INTERNAL_PRINCIPAL))
                 audit.record(event="admin", method="ResetRootPassword", outcome="ok")
                 logger.warning("reset the root password")
             else:

@@ -49,7 +49,8 @@ class AuthService(Pipeline):
                 token = await self._tokens.issue(replace(context, principal=user.password_id))
                 return rpc.AuthenticateResponse(header=self._header(), token=token)
             except ApiError as error:
-                if error.code != InvalidToken.code:  # otherwise the password has changed, and this node now knows that
+                # `InvalidToken` means that the password has changed. The next attempt checks against the new password.
+                if error.code != InvalidToken.code:
                     raise
         raise ApiError(*_LOGIN_FAILED)
 
@@ -59,7 +60,8 @@ class AuthService(Pipeline):
         A match on stale state is enough: if the password has changed, the state machine refuses to store the token.
         Only a refusal needs a read index, so correct logins do not hold the queue for a round trip each.
         """
-        known = self._backend.store.auth.users.get(request.name) if self._backend.store.auth.is_enabled else None
+        auth = self._backend.store.auth
+        known = auth.users.get(request.name) if auth.is_enabled else None
 
         def needs_thread() -> bool:
             return known is None or not self._passwords.is_remembered(known.password_hash, request.password)
@@ -68,6 +70,7 @@ class AuthService(Pipeline):
         async with self._passwords.wait_in_queue(context.account, request.name, needs_thread=needs_thread) as has_turn:
             if known is not None and not has_turn:
                 return known
+
             checked_hashes: set[str | None] = set()
             for is_current in (False, True):
                 if is_current:
@@ -80,6 +83,7 @@ class AuthService(Pipeline):
                     is_correct = await self._passwords.verify(password_hash, request.password)
                     if is_correct and user is not None:
                         return user
+
         if not auth.is_enabled:
             raise AuthRejected("authentication is not enabled")
         raise ApiError(*_LOGIN_FAILED)
@@ -89,7 +93,8 @@ class AuthService(Pipeline):
         _check_size(request)
         if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
             await self._with_deadline(self._hash_password(request, context), context)
-        command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
+        field_name = _COMMAND_FIELDS[request.DESCRIPTOR]
+        command = AuthCommand(**{field_name: request})
         # The state machine answers every auth command with an AuthStatusResponse, of which only the header is used.
         applied = await self.write_one(command, context)
         response_class = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))
@@ -134,8 +139,9 @@ class AuthService(Pipeline):
 
         def describe(auth: Auth) -> rpc.AuthRoleGetResponse:
             grants = auth.role(request.role)
+            shown_grants = [ROOT_GRANT] if request.role == ROOT else grants
             response = rpc.AuthRoleGetResponse()
-            for key, range_end, kind in [ROOT_GRANT] if request.role == ROOT else grants:
+            for key, range_end, kind in shown_grants:
                 response.perm.add(key=key, range_end=range_end, permType=kind)
             return response
 

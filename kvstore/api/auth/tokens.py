@@ -44,7 +44,8 @@ class TokenProvider(Pipeline):
 
     def validate_and_renew(self, token: str) -> int | None:
         """Return the token's principal and keep the token alive, or return None if it is not valid on this node."""
-        digest = _digest(token.partition(".")[0])
+        secret, _, _ = token.partition(".")
+        digest = _digest(secret)
         found = self._backend.store.auth.tokens.get(digest)
         if found is None:
             return None

@@ -1,6 +1,7 @@
 """What gRPC and JSON calls have in common: admission, parsing, error mapping and metrics.
 
-A call is authenticated first, then waits until its connection has room, and only then is inflated and parsed.
+A call is authenticated first, and then waits until its connection may use more memory. Only then is its request
+decompressed and parsed.
 """
 
 import asyncio
@@ -32,12 +33,13 @@ logger = logging.getLogger(__name__)
 ANONYMOUS_MESSAGE_BYTES_MAX: Final = 32 << 10
 """The largest request that is parsed for a caller that has not logged in."""
 REQUEST_COPIES: Final = 3
-"""A request is held as received, as parsed, and as a log entry."""
-_TINY_BYTES: Final = 64
-_ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4  # slightly more items get an error that names the limit
-_ITEM_BYTES_MIN: Final = 5  # of a compare or an operation that has a key
-_PARSED_BYTES_PER_S: Final = 4 << 30  # the fastest that protobuf's parser fills memory
-_PARSED_PER_BYTE_MAX: Final = 100
+"""How many copies of a request are in memory: the received bytes, the parsed message, and the log entry."""
+_TINY_BYTES: Final = 64  # a request up to this size is parsed without counting its items or estimating its memory
+# This is above the limit on operations, so that a request slightly over that limit gets validation's detailed error.
+_ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4
+_ITEM_BYTES_MIN: Final = 5  # the smallest encoding of a compare or an operation that has a key
+_PARSED_BYTES_PER_S: Final = 4 << 30  # the highest rate at which protobuf's parser allocates memory
+_PARSED_PER_BYTE_MAX: Final = 100  # the most bytes of memory that one encoded byte takes after parsing
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
 
@@ -75,48 +77,58 @@ class Dispatcher:
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
         self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
         self.authenticator: Authenticator | None = None
-        self.open_groups: dict[object, Any] = {}  # those that further calls may join
-        self.requests_in_flight = self.streams = 0
-        self.loop = asyncio.get_running_loop()  # which costs a system call before Python 3.12
+        self.open_groups: dict[object, Any] = {}  # the `CallGroup` objects that further unary calls may still join
+        self.requests_in_flight = 0
+        self.streams = 0
+        self.loop = asyncio.get_running_loop()  # cached, because the lookup is a system call before Python 3.12
         self.stopping: asyncio.Future[None] = self.loop.create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
         self.metrics = metrics
-        self.bytes_received = self.bytes_sent = 0
+        self.bytes_received = 0
+        self.bytes_sent = 0
 
     def find(self, path: str) -> Method | None:
         """Return the method that serves a gRPC path now."""
-        return self.methods.get(path) or (self.fallback(path) if self.fallback else None)
+        method = self.methods.get(path)
+        if method is None and self.fallback is not None:
+            return self.fallback(path)
+        return method
 
     def identify(self, context: Context) -> bool:
-        """Log a connection in if its certificate or a call's metadata allow that, and return whether they do."""
+        """Try to log a connection in with its certificate or a call's token. Return whether that succeeded."""
         if self.authenticator is not None:
             return self.authenticator.identify(context)
-        if self.fallback is None:  # no method needs a login
-            context.account.log_in("")
-        return self.fallback is None
+        if self.fallback is not None:  # the API is not being served, so it is unknown whether a login is needed
+            return False
+        context.account.log_in("")  # no method needs a login
+        return True
 
     def starts_early(self, headers: RequestHeaders) -> bool:
         """Return whether a call can fail before its first message, and so must be started without one."""
         method = self.methods.get(headers.path)
-        return method is not None and method.ends_without_leader and Context(metadata=headers.metadata).requires_leader
+        if method is None or not method.ends_without_leader:
+            return False
+        return Context(metadata=headers.metadata).requires_leader
 
     async def admit(self, method: Method, context: Context) -> None:
         """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        # Grouped methods wait only to read: the client's window updates may be behind writes that it has yet to send.
+        # A method with a group handler waits later, in the pipeline. Blocking its writes here could deadlock: the
+        # window updates that would release the unsent responses may be queued behind the client's next writes.
         if context.account.unsent_bytes and method.group_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
-        """Inflate and parse a request of an admitted call, or raise `ApiError`.
+        """Decompress and parse a request of an admitted call, or raise `ApiError`.
 
         Returns:
-            The request, its encoded size, and an estimate of the memory that its objects take beyond that.
+            The request, its encoded size in bytes, and an estimate of the additional bytes that its objects take.
         """
         # The streams of a closed connection run until their cancellation reaches them, and nothing counts their memory.
         if account.is_closed and not account.is_exempt:
             raise ApiError(Code.UNAVAILABLE, "kvstore: the connection is closed")
+
         if type(data) is Compressed:
             try:
                 data = data.inflate(encoding, bytes_max=self.message_bytes_max)
@@ -125,19 +137,20 @@ class Dispatcher:
         size = len(data)
         if size > ANONYMOUS_MESSAGE_BYTES_MAX:
             check_anonymous_size(account, size)
+
         try:
             if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
                 return method.request_class.FromString(data), size, 0
             items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.is_multiplexed else _ITEMS_MAX
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
                 raise TooManyOperations
-            # Two bytes can become an object of 150. Protobuf does not report what it allocates, and counting the
-            # objects would take far longer than parsing them, but the time of the parse gives an upper bound.
+
+            # Two encoded bytes can become an object of 150 bytes. Protobuf does not report its allocations, and
+            # counting the objects would take far longer than parsing them. The parsing time gives an upper bound.
             started_at = time.thread_time()
             request = method.request_class.FromString(data)
-            parsed_bytes = min(
-                int((time.thread_time() - started_at) * _PARSED_BYTES_PER_S), _PARSED_PER_BYTE_MAX * size
-            )
+            parse_s = time.thread_time() - started_at
+            parsed_bytes = min(int(parse_s * _PARSED_BYTES_PER_S), _PARSED_PER_BYTE_MAX * size)
             return request, size, parsed_bytes
         except DecodeError as error:
             raise malformed(error) from error
@@ -167,7 +180,8 @@ class Dispatcher:
             requests: AsyncIterator[Message], context: Context
         ) -> AsyncIterator[Message | list[bytes]]:
             request = await anext(requests, None)
-            if request is None or await anext(requests, None) is not None:
+            extra_request = None if request is None else await anext(requests, None)
+            if request is None or extra_request is not None:
                 raise ApiError(Code.INTERNAL, f"grpc: {method.path} takes exactly one message")
             yield await self.call_unary(method, request, context)
 
@@ -200,12 +214,13 @@ def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Acco
             data = data.inflate(encoding, bytes_max=ANONYMOUS_MESSAGE_BYTES_MAX)
         except CallRejected:
             return True
-    size = len(data) * (REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX)
-    return size > SMALL_COMMAND_BYTES and not account.is_within_share(size)
+    expansion = REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX
+    parsed_bytes = expansion * len(data)
+    return parsed_bytes > SMALL_COMMAND_BYTES and not account.is_within_share(parsed_bytes)
 
 
 def check_anonymous_size(account: Account, size: int) -> None:
-    """Raise `ApiError` if the caller has not logged in and a request of `size` bytes is too large for that."""
+    """Raise `RequestTooLarge` if the caller has not logged in and `size` exceeds the limit for anonymous requests."""
     if size > ANONYMOUS_MESSAGE_BYTES_MAX and account.is_anonymous:
         raise RequestTooLarge
 
@@ -217,7 +232,7 @@ def malformed(error: DecodeError) -> ApiError:
 
 @cache
 def is_flat(descriptor: Any) -> bool:
-    """Return whether a parsed request is about as large as its encoding, because it has only single scalars."""
+    """Return whether a message type has no repeated or nested fields. Parsing such a message barely enlarges it."""
     return not any(is_repeated(field) or field.message_type for field in descriptor.fields)
 
 
@@ -225,7 +240,8 @@ def identify_caller(transport: asyncio.BaseTransport) -> Caller:
     """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
     host, port = host_and_port(transport.get_extra_info("peername"))
     common_name = transport.get_extra_info("common_name") or ""  # set only if the port treats it as a user name
-    return Caller(f"{host}:{port}", common_name, bool(transport.get_extra_info("has_server_certificate")))
+    has_server_certificate = bool(transport.get_extra_info("has_server_certificate"))
+    return Caller(f"{host}:{port}", common_name, has_server_certificate)
 
 
 class FrontendMetrics(Collector):

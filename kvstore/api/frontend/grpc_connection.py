@@ -41,16 +41,19 @@ from kvstore.net.http2 import (
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 
 STALL_CHECK_S: Final = 30.0
-"""A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
+"""The interval between stall checks.
+
+A connection is closed if two checks in a row find the same incomplete preface, frame, header block or message.
+"""
 ANONYMOUS_CHECK_S: Final = 10.0
-"""The same for a connection that has not logged in, where any open call but a public stream counts as incomplete."""
-_MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
+"""The interval between stall checks before login. Every open call then counts as incomplete, except a public stream."""
+_MESSAGE_OVERHEAD_BYTES: Final = 64  # approximate memory of a queued message, without its data
 _SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
-_STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
+_STREAM_BYTES: Final = 6 << 10  # approximate memory of a stream's generators and buffers
 _GO_RETRYABLE_MESSAGE: Final = "there is no connection available"
 """The exact text after which etcd's Go client repeats a write on its next endpoint (`isSafeRetryMutableRPC`).
 
-No code or metadata has that effect. The text hides the reason, so other clients do not get it.
+No status code or metadata makes that client retry. This text hides the real reason, so only Go clients are sent it.
 """
 
 
@@ -74,9 +77,11 @@ class _StreamCall(StreamWriter):
         self._messages: deque[bytes] = deque()
         self._dispatcher = dispatcher
         self._account = account
-        self._requests = Reservation(account)  # what the connection does not count: objects, and the parsed request
-        self.parsed_bytes = 0
-        self._half_closed = self._is_closed = False
+        # The connection counts the received bytes. This adds the queued messages' overhead and the parsed request.
+        self._requests = Reservation(account)
+        self.parsed_bytes = 0  # the estimated memory of the latest parsed request
+        self._half_closed = False
+        self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None
 
     def add_message(self, message: bytes) -> None:
@@ -90,7 +95,8 @@ class _StreamCall(StreamWriter):
         self._wake()
 
     def close(self) -> None:
-        self._half_closed = self._is_closed = True
+        self._half_closed = True
+        self._is_closed = True
         self._requests.set(0)
 
     def _count_requests(self) -> None:
@@ -98,6 +104,7 @@ class _StreamCall(StreamWriter):
             self._requests.set(self.parsed_bytes + _MESSAGE_OVERHEAD_BYTES * len(self._messages))
 
     def _release_request(self) -> None:
+        """Stop charging for the latest request, if the handler is known to drop it before asking for the next."""
         if self.method is not None and self.method.is_multiplexed:
             self.parsed_bytes = 0
             self._count_requests()
@@ -113,16 +120,17 @@ class _StreamCall(StreamWriter):
                 self._release_request()
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
+
         if self._account.is_slice_over():
             await asyncio.sleep(0)
         assert self.method is not None, f"{self.headers.path} has no handler"
         account = self._account
         encoding = self.headers.encoding
-        if account.scheduler.is_under_pressure and must_wait_to_parse(
-            self.method, self._messages[0], encoding, account
-        ):
+        is_under_pressure = account.scheduler.is_under_pressure
+        if is_under_pressure and must_wait_to_parse(self.method, self._messages[0], encoding, account):
             self._release_request()
             await account.wait_until(account.can_parse_large_request, blocks_input=True)
+
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
         self._flush_soon()  # the client may be waiting for a window update
@@ -133,9 +141,9 @@ class _StreamCall(StreamWriter):
 
     async def run(self, handle: StreamHandler, context: Context) -> None:
         """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
-        timeout_s = self.headers.timeout_s
+        timeout_s = None if self.headers.timeout_s == math.inf else self.headers.timeout_s
         responses = handle(self, context)
-        async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
+        async with asyncio.timeout(timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
                 if isinstance(response, Message):
                     encoded = response.SerializeToString()
@@ -144,7 +152,7 @@ class _StreamCall(StreamWriter):
                     del encoded
                 else:
                     await self.send(response)
-                del response  # or an idle stream would keep its last response, uncounted
+                del response  # an idle stream must not keep memory that is no longer charged
                 if self._account.is_slice_over():
                     await asyncio.sleep(0)
 
@@ -207,10 +215,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and start the handlers of new calls."""
         self._dispatcher.bytes_received += len(data)
-        if events := self._receive(data):
+        events = self._receive(data)
+        if events:
             self._last_request_at = self._loop.time()
         if self.account.is_anonymous:
             self._identify_by_newest_call()
+
         group = None
         for event in events:
             match event:
@@ -219,7 +229,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     held_bytes = len(message) + CALL_BYTES
                     if group is None or group.is_full or group.headers is not headers:  # equal headers are one object
                         group = self._open_group(headers, message, is_alone=len(events) == 1)
-                        held_bytes += TASK_BYTES if self.handlers else 0  # a shared account holds no memory
+                        if self.handlers:  # the group's task may move to a shared account, which counts no memory
+                            held_bytes += TASK_BYTES
                     if group is None:
                         self._on_call_started(stream_id, headers)
                         self._on_message(stream_id, message)
@@ -237,10 +248,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     self._close_stream(stream_id)
                     self._cancel(stream_id)
                 case Drained(stream_id):  # the call's send queue is empty, so its handler may send again
-                    if (stream := self._streams.get(stream_id)) is not None:
-                        stream.resume()
+                    self._resume_stream(stream_id)
                 case _:
                     assert_never(event)
+
         if self._connection.has_output:
             self.flush_soon()
         self.count_buffers()
@@ -248,13 +259,15 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._expect_uploads()
 
     def _expect_uploads(self) -> None:
-        """Reserve the rest of the incomplete requests. Refuse the newest if they are too many to ever arrive together.
+        """Reserve memory for the rest of the incomplete requests. If they can never all fit, refuse the newest.
 
-        Waiting cannot help then: the client interleaves them, so that the rest of one is behind parts of the others.
+        Waiting for memory would not help: the client interleaves its requests, so the server cannot read the rest of
+        one request without also reading parts of the others.
         """
         uploads = self._calls.missing_bytes
         size = sum(uploads.values())
-        for stream_id in list(uploads)[:0:-1]:
+        refusable = list(uploads)[1:]  # the oldest request is never refused
+        for stream_id in reversed(refusable):
             if self.account.is_anonymous or self._scheduled.can_expect(size):
                 break
             if self._calls.streams[stream_id].awaits_first_message:
@@ -263,9 +276,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._scheduled.expect(size)
 
     def _identify_by_newest_call(self) -> None:
-        """Log in as soon as a call's headers allow it: its first message may be large, or may come much later."""
+        """Try to log in with the newest call's headers, because its first message may be large or come much later."""
         stream_id = self._calls.last_stream_id
-        if stream_id != self._identified_stream_id and (stream := self._calls.streams.get(stream_id)) is not None:
+        if stream_id == self._identified_stream_id:
+            return
+        stream = self._calls.streams.get(stream_id)
+        if stream is not None:
             self._identified_stream_id = stream_id
             self._dispatcher.identify(self.context(stream.headers))
 
@@ -283,9 +299,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._stall_timer = self._loop.call_later(delay_s, self._check_stalled, incomplete)
 
     def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
-        if self.account.is_anonymous:  # the node may have been starting, or have had to catch up with the token
+        if self.account.is_anonymous:  # try again: the node may have been starting, or not have known the token yet
             self._identified_stream_id = 0
             self._identify_by_newest_call()
+
         is_reading = not (self._is_write_buffer_full or self._scheduled.is_waiting_for_memory)
         incomplete = self._connection.partly_received() if is_reading else set()
         if self.account.is_anonymous:
@@ -293,6 +310,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             incomplete |= self._calls.streams.keys() - public
             if self._is_write_buffer_full:
                 incomplete.add("unread responses")
+
         if incomplete & incomplete_at_last_check:
             self.evict("kvstore: connection closed because a request stayed incomplete for too long")
         else:
@@ -321,32 +339,43 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     # Unary calls
 
     def _open_group(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallGroup | None:
-        """Return the group for a complete call to join, or None unless its method is a unary one.
+        """Return the group for a complete call to join, or None if the call's method is unknown or streaming.
 
-        Applications tend to have many connections with one small call each, so those are grouped by their caller.
+        Applications tend to have many connections with one small call each. Such calls share a group across all
+        connections of their caller. `is_alone` says that the call was the only event in the bytes just received.
         """
         dispatcher = self._dispatcher
         account = self.account
         caller = self.caller
-        if (method := dispatcher.methods.get(headers.path)) is None or method.handler is None:
+        method = dispatcher.methods.get(headers.path)
+        if method is None or method.handler is None:
             return None
-        is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
+
+        is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX  # and not compressed
         has_room = not account.scheduler.is_under_pressure or account.can_build_large_response()
-        owner = account.caller if method.group_handler and is_alone and is_small and has_room else self
+        may_span_connections = method.group_handler is not None and is_alone and is_small and has_room
+        owner = account.caller if may_span_connections else self
         key = (owner, headers, caller.common_name, caller.has_server_certificate)
+
         group: CallGroup | None = dispatcher.open_groups.get(key)
-        if group is None or not group.open_to(self):
-            group = dispatcher.open_groups[key] = CallGroup(dispatcher, method, headers, self, key)
+        if group is not None:
+            may_join = group.open_to(self)
+            if may_join:
+                return group
+        group = CallGroup(dispatcher, method, headers, self, key)
+        dispatcher.open_groups[key] = group
         return group
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
         """Release a call, and return whether its client was still waiting.
 
         Args:
-            response: Encoded, perhaps in parts, or None if the call was cancelled. A small one waits for `flush`.
+            response: The encoded response, a list of its parts, an error, or None if the call was cancelled. A small
+                response is not written until the next `flush`.
         """
         self.call_bytes -= call.held_bytes
-        if self.handlers.pop(call.stream_id, None) is None or response is None:
+        handler = self.handlers.pop(call.stream_id, None)
+        if handler is None or response is None:
             self.count_buffers()
             return False
         if isinstance(response, ApiError):
@@ -375,11 +404,13 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _start_silent_stream(self, stream_id: int) -> None:
         """Start the handler although no message has arrived, so that it can end the stream if the leader is lost."""
-        if (stream := self._streams.get(stream_id)) is not None and stream.method is not None:
+        stream = self._streams.get(stream_id)
+        if stream is not None and stream.method is not None:
             self._start_stream(stream_id, stream)
 
     def _close_stream(self, stream_id: int) -> None:
-        if (stream := self._streams.pop(stream_id, None)) is not None:
+        stream = self._streams.pop(stream_id, None)
+        if stream is not None:
             stream.close()
 
     def _flush_streams(self) -> None:
@@ -405,8 +436,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
         """Start the handler once a message or half-close arrives.
 
-        If the server ended the call before that, a grpcio client would lose the call's status. A call whose reset has
-        been parsed already gets no task: the limit on open streams would not bound those (CVE-2023-44487).
+        If the server ended the call any earlier, a grpcio client would lose the call's status. A call that the client
+        has already reset gets no task, because the limit on open streams would not bound such tasks (CVE-2023-44487).
         """
         if stream.method is None:
             self._close_stream(stream_id)
@@ -420,6 +451,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
             context.can_build_response = lambda: True  # unread responses block a stream's handler
             context.parsed_bytes = lambda: stream.parsed_bytes
+
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             self._dispatcher.streams += 1
             try:
@@ -439,9 +471,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         message = api_error.message
-        if type(api_error) is CannotApply and (stream := self._calls.streams.get(stream_id)) is not None:
+        stream = self._calls.streams.get(stream_id)
+        if stream is not None and type(api_error) is CannotApply:
             self._connection.drain()  # a load balancer can choose another node only for a new connection
-            if "grpc-go/" in dict(stream.headers.metadata).get("user-agent", ""):
+            user_agent = dict(stream.headers.metadata).get("user-agent", "")
+            if "grpc-go/" in user_agent:
                 message = _GO_RETRYABLE_MESSAGE
-        self._calls.end(stream_id, api_error.code, message, api_error.details.to_trailer(api_error.code, message))
+        details = api_error.details.to_trailer(api_error.code, message)
+        self._calls.end(stream_id, api_error.code, message, details)
         self.flush_soon()

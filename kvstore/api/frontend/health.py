@@ -71,7 +71,8 @@ class HealthService:
     def _response(self, service: str) -> Any:
         if service not in self.services:
             return _Status(status=_Status.SERVICE_UNKNOWN)
-        return _Status(status=_Status.SERVING if self._serving and not self._closed else _Status.NOT_SERVING)
+        is_serving = self._serving and not self._closed
+        return _Status(status=_Status.SERVING if is_serving else _Status.NOT_SERVING)
 
     def _notify(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()

@@ -1,4 +1,4 @@
-"""Counts the items of an encoded request, so that one with too many can be refused before it is parsed.
+"""Counts the items of an encoded request, so that a request with too many items can be refused before it is parsed.
 
 Protobuf's parser cannot be paused, and turns an item of two bytes into an object of 150 bytes. This module uses the
 parser only to split one level of a request into byte strings, which is several times cheaper. It splits the next level
@@ -46,10 +46,11 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
     Raises:
         DecodeError: If `data` is malformed.
     """
-    if len(data) <= 2 * items_max:
+    if len(data) <= 2 * items_max:  # an item takes at least two bytes
         return False
+
     items = 0
-    pending = [(descriptor, data, 1, 0)]
+    pending = [(descriptor, data, 1, 0)]  # (message type, concatenated messages, number of messages, depth)
     while pending:
         descriptor, data, parents, depth = pending.pop()
         parts = _Splitter.FromString(data)
@@ -65,6 +66,6 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
             if items > items_max or depth == _DEPTH_MAX:
                 return True
             if any(child.message_type for child in field.message_type.fields):
-                # Concatenated messages parse as one that has the items of all.
+                # Concatenated messages parse as a single message that has all their items.
                 pending.append((field.message_type, b"".join(values), len(values), depth + 1))
     return False

@@ -29,7 +29,7 @@ from kvstore.state.limits import REQUEST_BYTES_MAX
 
 SNIFF_TIMEOUT_S: Final = 60.0  # a client that opens thousands of connections at once is slow to use them
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
-_SHED_INTERVAL_S: Final = 0.003  # about the time that another node, busy with its own clients, needs for a new one
+_SHED_INTERVAL_S: Final = 0.003  # about the time that a busy node needs to take on one more client
 _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
 # waits longer on an overloaded machine.
@@ -42,11 +42,11 @@ class ServingState(NamedTuple):
 
     Attributes:
         refusal: Unless None, new API calls are rejected with `NotReady` and this explanation.
-        is_starting: The refusal will end without anyone's help.
+        is_starting: The node refuses calls only because it is still starting.
         ends_calls: On entering this state, the calls and streams in progress are ended too.
         is_healthy: The gRPC health status is SERVING.
-        refuses_grpc: gRPC connections are closed and refused. An error would not do: etcd's clients keep sending their
-            share of calls to every endpoint that they can connect to, and do not retry a write elsewhere.
+        refuses_grpc: gRPC connections are closed and refused. Answering with errors is not enough: etcd's clients
+            spread their calls over all endpoints that they can connect to, and do not retry a write elsewhere.
     """
 
     refusal: str | None = None
@@ -100,7 +100,8 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._release = release
 
     def connection_made(self, base_transport: asyncio.BaseTransport) -> None:
-        transport = self._transport = cast("asyncio.Transport", base_transport)  # duck-typed under uvloop
+        transport = cast("asyncio.Transport", base_transport)  # uvloop's transports do not subclass asyncio's
+        self._transport = transport
         self._connections.sniffing.add(transport)
         self._timer = asyncio.get_running_loop().call_later(SNIFF_TIMEOUT_S, transport.abort)
 
@@ -108,6 +109,7 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._buffer += data
         if len(self._buffer) < len(PREFACE) and PREFACE.startswith(self._buffer):
             return  # may still be either protocol
+
         transport = self._transport
         warn_if_tls_on_plaintext_port(self._buffer, transport)
         connections = self._connections
@@ -204,12 +206,14 @@ class Frontend:
         self._methods: dict[str, Method] = {}
         self._state = ServingState()
         self._health = HealthService()
-        dispatcher = self._dispatcher = Dispatcher(
+        dispatcher = Dispatcher(
             metrics=request_metrics or RequestMetrics(),
             request_bytes_max=request_bytes_max,
             on_corruption=on_corruption,
         )
+        self._dispatcher = dispatcher
         self.add_methods(methods)
+
         metrics = metrics or CollectorRegistry()
         probes = Probes(dispatcher.find, metrics)
         self._connections = _Connections()
@@ -217,6 +221,7 @@ class Frontend:
         make_http = partial(HttpConnection, dispatcher, probes, trusted_hosts=trusted_hosts)
         make_probe = partial(make_http, probes_only=True)  # a port for probes treats all input as HTTP/1.1
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
+
         # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
         self._probe_listener = Listener(
             partial(_ProtocolSniffer, self._connections, make_grpc=make_probe, make_http=make_probe),
@@ -257,8 +262,9 @@ class Frontend:
         Raises:
             OSError: If the address cannot be bound.
         """
+        listener = self._probe_listener if probes_only else self._listener
         try:
-            return (self._probe_listener if probes_only else self._listener).listen(address, tls=tls)
+            return listener.listen(address, tls=tls)
         except OSError as error:
             raise OSError(f"cannot listen on {address}: {error}") from error
 
@@ -268,24 +274,30 @@ class Frontend:
         self._probe_listener.start(spawn)
 
     def add_methods(self, methods: Mapping[str, Method]) -> None:
-        """Serve `methods` in addition to the earlier ones, whenever the state has no refusal."""
+        """Add `methods` to the API. They are served unless the current `ServingState` has a refusal."""
         self._methods |= methods
-        self._dispatcher.authenticator = next(filter(None, (m.authenticator for m in self._methods.values())), None)
+        api_methods = list(self._methods.values())
+        authenticators = (method.authenticator for method in api_methods if method.authenticator)
+        self._dispatcher.authenticator = next(authenticators, None)  # the methods share one authenticator
+
         self._health.services |= {method.service for method in methods.values()}
-        served = [*self._methods.values(), *self._health.methods()]
-        self._always_served = {method.path: method for method in (*self._health.methods(), reflection_method(served))}
-        self._dispatcher.metrics.add_methods([*self._methods.values(), *self._always_served.values()])
+        health_methods = self._health.methods()
+        reflection = reflection_method([*api_methods, *health_methods])
+        self._always_served = {method.path: method for method in (*health_methods, reflection)}
+
+        self._dispatcher.metrics.add_methods([*api_methods, *self._always_served.values()])
         self._route_calls()
 
     def set_state(self, state: ServingState) -> None:
-        """Treat clients as `state` says from now on. No state undoes `stop`."""
+        """Treat clients as `state` says from now on. A frontend that has been stopped stays stopped."""
         previous, self._state = self._state, state
         self._route_calls()
         self._health.set_serving(state.is_healthy)
         self._connections.refuses_grpc = state.refuses_grpc
-        for client in list(self._connections.clients) if state.refuses_grpc else ():
-            if isinstance(client, GrpcConnection):
-                client.evict("kvstore: this node cannot serve clients now; use another endpoint")
+        if state.refuses_grpc:
+            for client in list(self._connections.clients):
+                if isinstance(client, GrpcConnection):
+                    client.evict("kvstore: this node cannot serve clients now; use another endpoint")
         if state.ends_calls and not previous.ends_calls:
             self.end_calls()
 
@@ -303,11 +315,11 @@ class Frontend:
     async def shed_clients(self, *, within_s: float, is_futile: Callable[[], bool]) -> None:
         """Refuse new connections, and send the clients to other nodes one by one, while serving the rest.
 
-        If thousands left at once, they would wait for each other at the other nodes, unable to renew their leases. The
-        newest go last: in a rolling restart they have just come from the previous node, and may not have renewed yet.
+        If thousands of clients left at once, they would queue at the other nodes, unable to renew their leases. The
+        newest clients go last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
-        Return early once `is_futile` says that no other node will serve the clients. The leases of those that have left
-        would run out while this node keeps the lease clock going.
+        Return early once `is_futile` says that no other node will serve the clients. Otherwise the clients that have
+        already left would lose their leases, because this node keeps the lease clock going.
         """
         self._health.close()
         await self._listener.stop_accepting()
@@ -334,18 +346,22 @@ class Frontend:
         self._health.close()
         if not dispatcher.stopping.done():
             dispatcher.stopping.set_result(None)
+
         idle_polls = 0
         while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
             for client in self._connections.clients:
                 client.drain()
             dispatcher.saw_request_while_stopping = False
             await asyncio.sleep(_DRAIN_POLL_S)
-            busy = dispatcher.saw_request_while_stopping or dispatcher.requests_in_flight or dispatcher.streams
-            idle_polls = 0 if busy else idle_polls + 1
+            is_busy = dispatcher.saw_request_while_stopping or dispatcher.requests_in_flight or dispatcher.streams
+            idle_polls = 0 if is_busy else idle_polls + 1
+
         await self._listener.close()
         await self._probe_listener.close()
-        linger_s = min(_LINGER_S, max(0.0, deadline - loop.time()))
-        await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in self._close_connections()))
+        remaining_s = max(0.0, deadline - loop.time())
+        linger_s = min(_LINGER_S, remaining_s)
+        clients = self._close_connections()
+        await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in clients))
 
     def end_calls(self) -> None:
         """End all calls at once, by dropping the current connections."""

@@ -43,6 +43,7 @@ def _pool() -> DescriptorPool:
 
 
 def _etcd_file(package: str, original: FileDescriptor) -> FileDescriptorProto:
+    """Return a copy of a generated file's descriptor, with its contents moved to etcd's `package`."""
     file = FileDescriptorProto.FromString(original.serialized_pb)
     file.name = _FILE_NAMES[original.name]
     file.package = package
@@ -66,19 +67,20 @@ def _rename_types(messages: Iterable[DescriptorProto]) -> None:
 def _type_names(package: str, types: Iterable[Descriptor | EnumDescriptor]) -> Iterator[tuple[str, str]]:
     """Yield the name in `kvproto.etcd` and the name in etcd's `package` of each type, including nested types."""
     for descriptor in types:
-        yield descriptor.full_name, f".{package}.{descriptor.full_name.removeprefix(descriptor.file.package + '.')}"
+        local_name = descriptor.full_name.removeprefix(f"{descriptor.file.package}.")
+        yield f".{descriptor.full_name}", f".{package}.{local_name}"
         if isinstance(descriptor, Descriptor):
             yield from _type_names(package, (*descriptor.nested_types, *descriptor.enum_types))
+
+
+def _all_type_names() -> Iterator[tuple[str, str]]:
+    for package, module in ETCD_PACKAGES.items():
+        yield from _type_names(package, module.DESCRIPTOR.message_types_by_name.values())
+        yield from _type_names(package, module.DESCRIPTOR.enum_types_by_name.values())
 
 
 _FILE_NAMES: Final = {
     module.DESCRIPTOR.name: f"{package}/{module.DESCRIPTOR.name.rpartition('/')[2]}"
     for package, module in ETCD_PACKAGES.items()
 }
-_TYPE_NAMES: Final = {
-    f".{original}": wire_name
-    for package, module in ETCD_PACKAGES.items()
-    for original, wire_name in _type_names(
-        package, (*module.DESCRIPTOR.message_types_by_name.values(), *module.DESCRIPTOR.enum_types_by_name.values())
-    )
-}
+_TYPE_NAMES: Final = dict(_all_type_names())

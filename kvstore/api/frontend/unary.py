@@ -9,9 +9,9 @@ import asyncio
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Caller, Context, Method
@@ -41,7 +41,7 @@ class _Connection(Protocol):
     def flush(self) -> None: ...
 
 
-class Call(Request[Any]):
+class Call(Request[Message]):
     """A unary call of any method.
 
     Attributes:
@@ -52,6 +52,7 @@ class Call(Request[Any]):
 
     __slots__ = ("connection", "data", "group", "held_bytes", "message", "size_bytes", "stream_id")
     group: "CallGroup"
+    message: Message | None  # type: ignore[assignment] # a handler gets the call only while it has a message
 
     def __init__(self, connection: _Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
         self.connection = connection
@@ -118,12 +119,14 @@ class CallGroup:
         self._awaited_count += 1
         self._received_bytes += len(call.data)
         self.is_full = len(self._calls) == GROUP_CALLS_MAX or self._received_bytes >= GROUP_BYTES_MAX
-        call.group = call.connection.handlers[call.stream_id] = self
+        call.group = self
+        call.connection.handlers[call.stream_id] = self
 
     def open_to(self, connection: _Connection) -> bool:
         """Prepare for a call of `connection`, and return whether it may join.
 
-        The calls of several connections run in their caller's shared account, so that none pays for the others' time.
+        A group with calls of several connections runs in their caller's shared account, so that no connection is
+        charged for the time of another.
         """
         context = self.context
         caller = connection.account.caller
@@ -131,9 +134,11 @@ class CallGroup:
             return False
         if self._is_shared or context.account is connection.account:
             return True
+
         is_identified = self._dispatcher.identify(context)
         if not is_identified or context.account.caller is not caller:
             return False  # the headers do not log in as that caller
+
         assert self._task is not None
         shared = context.account.scheduler.shared_account(caller)
         is_adopted = shared.adopt(self._task)
@@ -145,11 +150,11 @@ class CallGroup:
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
-        """Note that a call was cancelled. If it was the last one, end the task and return it."""
+        """Note that a call was cancelled. If no client is waiting any more, end the group's task and return it."""
         self._awaited_count -= 1
         if self._awaited_count or self._task is None:
             return None
-        if self._has_started:  # otherwise it ends by itself, unless another call joins
+        if self._has_started:  # a task that has not started will end by itself, unless another call joins
             self._task.cancel()
         return self._task
 
@@ -162,10 +167,12 @@ class CallGroup:
         dispatcher.requests_in_flight += len(arrived)
         self._has_started = True
         self.has_single_call = len(arrived) == 1
+
         is_admitted = self._is_shared or self._measurement is not None
         if self._measurement is None:
             self._measurement = dispatcher.metrics.measure(method.path, context, len(arrived))
         measurement = self._measurement
+
         try:
             if self._awaited_count and not is_admitted:
                 await dispatcher.admit(method, context)
@@ -197,7 +204,7 @@ class CallGroup:
         """Take and decode the calls for which there is memory, and return those that stay in the group."""
         method = self._method
         account = self.context.account
-        # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
+        # Most requests are small and have only scalars. Parsing such a plain request needs no memory or time checks.
         plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
         calls: list[Call] = []
         size_bytes = 0
@@ -206,6 +213,7 @@ class CallGroup:
             if call.stream_id not in call.connection.handlers:  # it was cancelled
                 self.finish(call, None)
                 continue
+
             if account.scheduler.is_under_pressure and self._must_wait(call):
                 if self._is_shared and call.holds_up_others:
                     self.separate(call)
@@ -214,6 +222,7 @@ class CallGroup:
                     arrived.appendleft(call)
                     break
                 await account.wait_until(account.can_parse_large_request, blocks_input=True)
+
             is_plain = len(call.data) <= plain_bytes_max and type(call.data) is bytes
             if call.message is None:  # a call from another group may already be parsed
                 self._parse(call, is_plain=is_plain)
@@ -255,7 +264,7 @@ class CallGroup:
         """Move a call to a group of its own, which runs in the account of the call's connection.
 
         Args:
-            steps: What remains to be done for the call. By default, the new group passes it to the method's handler.
+            steps: The call's remaining pipeline steps. By default, the new group runs the method's handler.
         """
         if call.stream_id not in call.connection.handlers:  # it was cancelled
             self.finish(call, None)
@@ -280,8 +289,10 @@ class CallGroup:
         # Lists of the group's calls may outlive this call.
         call.data = b""
         call.message = None
-        was_awaited = call.connection.finish(call, response)  # which can cancel other calls
-        self._awaited_count -= was_awaited
+        was_awaited = call.connection.finish(call, response)  # this can cancel other calls
+        if was_awaited:
+            self._awaited_count -= 1
+
         if isinstance(response, ApiError):
             assert self._measurement is not None
             self._measurement.end(1, response.code)

@@ -101,6 +101,7 @@ class SessionReads:
                 requests = [gets.pop(index) for index in reversed(range(len(keys))) if not keys[index]]
             if not gets.keys:
                 gets = None
+
         txn_bytes = 0
         for read in batch.reads[:]:
             if write_units(0, txn_bytes) >= PART_UNITS:
@@ -157,9 +158,8 @@ class _Gets(Gets):
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
         buffer = self._reads.buffer
         results = buffer.batch.get_results
-        for read_id, (value, create_revision, mod_revision, version, lease) in zip(
-            self._read_ids, values, strict=False
-        ):
+        for read_id, found in zip(self._read_ids, values, strict=False):
+            value, create_revision, mod_revision, version, lease = found
             results.read_ids.append(read_id)
             results.values.append(value)
             results.create_revisions.append(create_revision)
@@ -172,4 +172,6 @@ class _Gets(Gets):
         self._reads.complete(self._measurement, len(values))
 
     def pop(self, index: int) -> Request[RangeRequest]:
-        return _Read(self._reads, self._read_ids.pop(index), RangeRequest(key=self.keys.pop(index)), self._measurement)
+        read_id = self._read_ids.pop(index)
+        key = self.keys.pop(index)
+        return _Read(self._reads, read_id, RangeRequest(key=key), self._measurement)

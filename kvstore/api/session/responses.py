@@ -34,7 +34,8 @@ class ResponseBuffer:
         self._reservation = Reservation(account)
         self.batch = ServerBatch()
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
-        self.read_response_bytes = self.write_response_bytes = 0
+        self.read_response_bytes = 0
+        self.write_response_bytes = 0
         self._wakeup = asyncio.Event()
         self._drained = asyncio.Event()
 
@@ -53,9 +54,11 @@ class ResponseBuffer:
         """Add the response to a read. The encoded parts of a large range are not copied."""
         if not isinstance(response, list):
             added = self.batch.reads.add(read_id=read_id)
-            getattr(added, "txn" if type(response) is TxnResponse else "range").CopyFrom(response)
+            field: Message = added.txn if type(response) is TxnResponse else added.range
+            field.CopyFrom(response)
             self.read_response_bytes += added.ByteSize()
             return
+
         size = sum(map(len, response))
         read_prefix = ReadResponse(read_id=read_id).SerializeToString()
         read_prefix += field_prefix([ReadResponse.RANGE_FIELD_NUMBER], size)
@@ -73,7 +76,8 @@ class ResponseBuffer:
         taken = self.batch, self._encoded_ranges
         self.batch = ServerBatch()
         self._encoded_ranges = []
-        self.read_response_bytes = self.write_response_bytes = 0
+        self.read_response_bytes = 0
+        self.write_response_bytes = 0
         self._reservation.set(0)
         self._drained.set()
         return taken

@@ -37,7 +37,7 @@ class SessionService(Pipeline):
         self._metrics = metrics or RequestMetrics()
         self._streams: dict[int, SessionStream] = {}  # the newest stream of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
-        """Transient sessions that were given up. Each new session replaces one, so that closing costs no write."""
+        """Transient sessions that have ended. A new session replaces one of them, so closing them needs no write."""
         self._report_due_at = 0.0
         backend.progress_listeners.add(self._report_progress)
 
@@ -60,6 +60,7 @@ class SessionService(Pipeline):
             raise ApiError(
                 Code.INVALID_ARGUMENT, "kvstore: the first message of a session stream must contain only open"
             )
+
         if first.open.session:
             await self._authorize_resume(first.open, context)
             session = first.open.session
@@ -67,15 +68,18 @@ class SessionService(Pipeline):
         else:
             token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
             session = await self._open_session(token, context, is_transient=first.open.is_transient)
+
         if session in self._streams:
             self._streams[session].abandon()
-        stream = self._streams[session] = SessionStream(
+        stream = SessionStream(
             self._backend, session, self, context, self._metrics, leader_monitor=self.leader_monitor, batches=batches
         )
+        self._streams[session] = stream
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.listeners.add(stream.reject_unproposed_writes)
         remove_health_listener = self._backend.cannot_apply_listeners.add(stream.on_cannot_apply)
+
         try:
             yield stream.first_response(token)
             async for responses in stream.responses():

@@ -61,7 +61,9 @@ class SessionStream:
         self._metrics = metrics
         self.buffer = ResponseBuffer(context.account)
         self.reads = SessionReads(pipeline, self.buffer, context, metrics)
-        self._first_new_sequence = self._acknowledged_below = 0  # from the message that is being decoded
+        # These two come from the client's message that is being decoded.
+        self._first_new_sequence = 0
+        self._acknowledged_below = 0
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
         self._pending: dict[int, _Write] = {}  # by sequence number
@@ -93,6 +95,7 @@ class SessionStream:
                 raise self.reads.failure
             if self._reader.done():
                 self._reader.result()  # re-raises its error, if any
+
             # This must be checked before yielding, because more results can arrive meanwhile.
             is_last = self._reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
@@ -101,6 +104,7 @@ class SessionStream:
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
             has_progress = self._has_progress
             self._has_progress = False
+
             if encoded_ranges:  # range results that are already serialized; the parts are sent as one message
                 yield [batch.SerializeToString(), *encoded_ranges]
             elif has_responses or has_progress or batch.HasField("leader"):
@@ -203,7 +207,7 @@ class SessionStream:
             if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
                 self._start_reads(batch)
                 await self.reads.wait_for_capacity()
-            del batch  # or an idle stream would keep it, uncounted
+            del batch  # an idle stream must not keep memory that is no longer charged
 
     async def _decode_writes(self, batch: ClientBatch) -> None:
         self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
@@ -236,7 +240,8 @@ class SessionStream:
         try:
             await self._pipeline.write(writes, self.context, self._submit)
         except (NoLeader, CannotApply) as error:  # the stream stays open for serializable reads
-            self.reject([sequence for sequence, write in self._pending.items() if not write.is_submitted], error)
+            unsubmitted = [sequence for sequence, write in self._pending.items() if not write.is_submitted]
+            self.reject(unsubmitted, error)
 
     def _track(self, write: "_Write") -> "_Write":
         write.may_be_retry = write.sequence < self._first_new_sequence
@@ -251,7 +256,7 @@ class SessionStream:
         self._write_bytes_in_flight -= write.size_bytes
 
     def split(self, puts: "_Write") -> "list[_Write]":
-        """Replace a pending put batch with its puts, except for those of which another copy is pending."""
+        """Replace a pending put batch with its puts. Skip any put whose sequence number is already pending."""
         self._untrack(puts)
         entries = [entry for entry in split_entry(puts.entry) if entry.sequence not in self._pending]
         puts.measurement.end(puts.count - len(entries), Code.CANCELLED)
@@ -262,11 +267,13 @@ class SessionStream:
 
         The stream goes on to its next writes while these are replicated. Their results go to `on_results`.
         """
-        if self._leader_monitor.is_leaderless and not self._backend.cannot_apply:  # `enter_window` reports the latter
+        # If the node cannot apply, `enter_window` raises the more specific `CannotApply`.
+        if self._leader_monitor.is_leaderless and not self._backend.cannot_apply:
             raise NoLeader
         writes[-1].request.ticket = await self._pipeline.enter_window(context.account, writes)
         if self._leader_monitor.is_leaderless:
             raise NoLeader
+
         entries = []
         for write in writes:
             entries.append(self._pipeline.log_entry(write, context))
@@ -354,6 +361,9 @@ class _Write(Request[Message]):
             self.measurement.end(self.count)
             return
         for entry, response in zip(split_entry(self.entry), split_result(result, self.count), strict=True):
-            self.measurement.end(1, response.code if type(response) is Rejection else Code.OK)
             if type(response) is Rejection:
-                self.stream.context.audit_denial(response.message, entry.put if entry.HasField("put") else self.message)
+                self.measurement.end(1, response.code)
+                request = entry.put if entry.HasField("put") else self.message
+                self.stream.context.audit_denial(response.message, request)
+            else:
+                self.measurement.end(1, Code.OK)

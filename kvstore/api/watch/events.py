@@ -62,11 +62,14 @@ class Selection(NamedTuple):
     def filter(self, changes: list[Change]) -> list[Change]:
         """Return the changes that are in the key range and pass the filters."""
         (start, end), puts, deletes, _ = self
-        return [
-            change
-            for change in changes
-            if start <= change.key and (end is None or change.key < end) and (puts if change.version else deletes)
-        ]
+        matching = []
+        for change in changes:
+            if change.key < start or (end is not None and change.key >= end):
+                continue
+            passes_filters = puts if change.version else deletes
+            if passes_filters:
+                matching.append(change)
+        return matching
 
 
 def encode_event(change: Change, encoded_prev_kv: bytes) -> bytes:
@@ -118,10 +121,12 @@ class HistoryCache:
         Raises:
             Compacted: If the position is compacted and not cached.
         """
+        start = (revision, row)
         for page in self._pages:
-            if page.start <= (revision, row) < page.end:
-                first = bisect_left(page.changes, (revision, row), key=attrgetter("revision", "row"))
-                return Page((revision, row), page.end, page.changes[first:])
+            if page.start <= start < page.end:
+                first = bisect_left(page.changes, start, key=attrgetter("revision", "row"))
+                return Page(start, page.end, page.changes[first:])
+
         changes = self._backend.store.changes.read(
             from_revision=revision,
             from_row=row,
@@ -129,7 +134,8 @@ class HistoryCache:
             bytes_max=self._limits.page_bytes_max,
         )
         if not changes:  # the store's initial revision has no changes
-            return Page((revision, row), (revision + 1, 0), [])
-        page = Page((revision, row), self._backend.store.changes.position_after(changes[-1]), changes)
+            return Page(start, (revision + 1, 0), [])
+        end = self._backend.store.changes.position_after(changes[-1])
+        page = Page(start, end, changes)
         self._pages.append(page)
         return page

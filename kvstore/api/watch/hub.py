@@ -12,9 +12,10 @@ is matched over several steps, and becomes visible only when it is complete.
 up from the store's history, one page at a time. It delays no other watch, and only one response is buffered for its
 client.
 
-**Polled watches.** Matching a change takes time and memory for every range that contains its key, and cannot wait for
-any one caller's turn. A caller's watches on further overlapping ranges therefore get a feed that stays empty. They are
-woken by every revision, and read the history like unsynced watches, in their caller's turn and at its expense.
+**Polled watches.** Matching a change costs time and memory for every watched range that contains its key. This work is
+shared, so it cannot be delayed to slow down one caller. Once a caller watches many overlapping ranges, its further
+watches therefore get a feed that stays empty. Every revision wakes these watches. They then read the history like
+unsynced watches, and their caller is charged for the time.
 
 **Budget.** A step may build a limited number of responses, its *budget*. Other delivery work is charged to the budget
 as an equivalent number of responses.
@@ -64,7 +65,7 @@ _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one re
 _COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
-_FILTERS_MAX = 64  # there are two kinds, but a request has room for a million, and searching them cannot be paused
+_FILTERS_MAX = 64  # only two filters exist, but a request could repeat them a million times, which is slow to search
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
@@ -88,7 +89,7 @@ class Feed:
 
     def __init__(self, selection: Selection, *, start_revision: int, creator: object = None) -> None:
         self.selection = selection
-        self.creator = creator  # the caller whose watch was the first
+        self.creator = creator  # the caller that created the feed's first watch
         self.is_polled = False
         self.start_revision = start_revision
         self.watch_count = 0
@@ -163,7 +164,7 @@ class Watch:
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False
-    notified_revision: int = 0  # the revision before the start, or that of the last progress notification
+    notified_revision: int = 0  # the revision of the last progress notification; at first, the one before the start
     compaction_notice_due: bool = False  # like `progress_due`, but events of older revisions do not cancel it
 
     @property
@@ -209,46 +210,54 @@ class WatchStream:
 
     def create(self, request: WatchCreateRequest) -> None:
         """Create a watch, and queue its confirmation or rejection."""
+        keys = interval(request.key or b"\0", request.range_end)
+        problem = self._find_problem(request, keys)
+        if problem is not None:
+            self.reject_create(problem)
+            return
+        watch_id = request.watch_id or self._allocate_id()
+        self._send_control(WatchResponse(watch_id=watch_id, created=True))
+
         store = self._hub.store
         start = request.start_revision
-        keys = interval(request.key or b"\0", request.range_end)
-        if start < 0:
-            self.reject_create(Compacted.message)
-        elif keys.end is not None and keys.end <= keys.start:
-            self.reject_create(_EMPTY_RANGE)
-        elif request.watch_id in self._watches and request.watch_id:
-            self.reject_create(_DUPLICATE_ID)
-        elif len(request.filters) > _FILTERS_MAX:
-            self.reject_create(f"kvstore: the watch has {len(request.filters)} filters; name each filter only once")
-        else:
-            watch_id = request.watch_id or self._allocate_id()
-            self._send_control(WatchResponse(watch_id=watch_id, created=True))
-            is_compacted = 0 < start < store.compacted_revision
-            if is_compacted and not self._hub.missed_nothing(keys, start):
-                self._send_control(
-                    WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.compacted_revision)
-                )
-                return
-            selection = Selection(
-                keys,
-                puts=WatchCreateRequest.NOPUT not in request.filters,
-                deletes=WatchCreateRequest.NODELETE not in request.filters,
-                prev_kv=request.prev_kv,
-            )
-            watch = Watch(
-                self,
-                watch_id,
-                WatchResponse(watch_id=watch_id).SerializeToString(),
-                self._hub.subscribe(selection, self.account.caller),
-                next_revision=max(start, store.compacted_revision) if start else store.revision + 1,
-                notified_revision=start - 1 if start else store.revision,
-                fragment=request.fragment,
-            )
-            self._watches[watch_id] = watch
-            self.account.hold(watch.held_bytes)
-            if request.progress_notify:
-                self._hub.enable_progress(watch)
-            self.schedule(watch)
+        is_compacted = 0 < start < store.compacted_revision
+        if is_compacted and not self._hub.missed_nothing(keys, start):
+            cancellation = WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.compacted_revision)
+            self._send_control(cancellation)
+            return
+
+        selection = Selection(
+            keys,
+            puts=WatchCreateRequest.NOPUT not in request.filters,
+            deletes=WatchCreateRequest.NODELETE not in request.filters,
+            prev_kv=request.prev_kv,
+        )
+        watch = Watch(
+            self,
+            watch_id,
+            encoded_id=WatchResponse(watch_id=watch_id).SerializeToString(),
+            feed=self._hub.subscribe(selection, self.account.caller),
+            next_revision=max(start, store.compacted_revision) if start else store.revision + 1,
+            notified_revision=start - 1 if start else store.revision,
+            fragment=request.fragment,
+        )
+        self._watches[watch_id] = watch
+        self.account.hold(watch.held_bytes)
+        if request.progress_notify:
+            self._hub.enable_progress(watch)
+        self.schedule(watch)
+
+    def _find_problem(self, request: WatchCreateRequest, keys: Interval) -> str | None:
+        """Return the reason to reject a request to create a watch, or None if the request is valid."""
+        if request.start_revision < 0:
+            return Compacted.message
+        if keys.end is not None and keys.end <= keys.start:
+            return _EMPTY_RANGE
+        if request.watch_id and request.watch_id in self._watches:
+            return _DUPLICATE_ID
+        if len(request.filters) > _FILTERS_MAX:
+            return f"kvstore: the watch has {len(request.filters)} filters; name each filter only once"
+        return None
 
     def cancel(self, watch_id: int) -> None:
         """Cancel a watch. Unknown ids are ignored."""
@@ -309,29 +318,34 @@ class WatchStream:
         bytes_max = self._limits.response_bytes_max
         next_revision = hub.revision + 1
         must_wait = False
+
         while scheduled and size < bytes_max and hub.response_budget > 0:
             watch = scheduled.popleft()
             if watch.is_closed:
                 continue
-            may_be_large = (
-                watch.feed.newest_bytes > SMALL_COMMAND_BYTES or watch.next_revision < watch.feed.start_revision
-            )
+            is_behind_feed = watch.next_revision < watch.feed.start_revision
+            may_be_large = is_behind_feed or watch.feed.newest_bytes > SMALL_COMMAND_BYTES
             must_wait = may_be_large and not self.account.can_build_large_response()
             if must_wait:
                 scheduled.appendleft(watch)
                 break
+
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
             if shared is None or watch.partial_revision.next_row or watch.compaction_notice_due:
                 encoded = self._next_responses(watch)
                 responses += encoded
                 size += sum(map(len, encoded))
                 continue
+
+            # Another watch of this feed has built the same response in this step.
             responses.append(shared + watch.encoded_id)
             size += len(shared)
             hub.response_budget -= 1
             watch.next_revision = next_revision
-            watch.is_idle = watch.progress_due = False
+            watch.is_idle = False
+            watch.progress_due = False
             watch.feed.synced_watches[watch] = None
+
         if responses or must_wait:
             self._hub.charge_budget(size_bytes=size)
             self._is_ready = False
@@ -359,19 +373,23 @@ class WatchStream:
         has_collected_too_much = watch.partial_revision.size_bytes > self._limits.revision_bytes_max
         if has_collected_too_much or watch.next_revision == feed.oversized_revision:
             return [self._cancel_oversized(watch)]
+
         is_behind_feed = watch.next_revision < feed.start_revision or watch.partial_revision.next_row
         try:
             encoded = self._advance_in_history(watch) if is_behind_feed else self._advance_in_feed(watch)
         except Compacted as compacted:
             return self._skip_compacted_or_cancel(watch, compacted)
+
         if encoded:
-            watch.is_idle = watch.progress_due = False
+            watch.is_idle = False
+            watch.progress_due = False
             if watch.compaction_notice_due and self._is_synced(watch):
                 self._scheduled_watches.append(watch)  # clients resume after the last event, whatever the header says
         else:
             is_progress_due = self._take_due_progress(watch)
             if not is_progress_due:
                 return []
+
         header = self._hub.encode_header(watch.next_revision - 1)
         if sum(map(len, encoded)) <= self._limits.fragment_bytes_max:
             others_may_reuse = feed.watch_count > 1 and watch in feed.synced_watches
@@ -422,7 +440,8 @@ class WatchStream:
             return False
         client_revision = max(watch.notified_revision, watch.feed.newest_revision)
         is_due = watch.progress_due or client_revision < self._hub.revision
-        watch.progress_due = watch.compaction_notice_due = False
+        watch.progress_due = False
+        watch.compaction_notice_due = False
         if not self._is_synced(watch):  # it starts at a future revision
             return False
         watch.notified_revision = self._hub.revision
@@ -463,9 +482,9 @@ class WatchStream:
         self._send_control(WatchResponse(watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason))
 
     def _send_control(self, response: WatchResponse, *, revision: int | None = None) -> None:
-        self._control_responses.append(
-            self._encode(response, self._hub.store.revision if revision is None else revision)
-        )
+        if revision is None:
+            revision = self._hub.store.revision
+        self._control_responses.append(self._encode(response, revision))
         self._enqueue_if_ready()
 
     def _encode(self, response: WatchResponse, revision: int) -> bytes:
@@ -510,24 +529,27 @@ class WatchHub:
         self._pinned_until = 0  # the revision at which the pin is dropped, or 0 if there is none
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # total added since the inbox was last empty
+
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
         self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # feeds of key ranges, by their creator
-        self._polled_feeds: dict[Feed, None] = {}  # those that may have a synced watch
+        self._polled_feeds: dict[Feed, None] = {}  # the polled feeds that may have a synced watch
         self.watch_count = 0
-        self._progress_watches: dict[Watch, None] = {}  # those created with `progress_notify`
-        self._compacted_revision = backend.store.compacted_revision  # the last that watches were notified of
+        self._progress_watches: dict[Watch, None] = {}  # the watches created with `progress_notify`
+        self._compacted_revision = backend.store.compacted_revision  # the last compaction that watches were told of
         self._watches_to_schedule: deque[Watch] = deque()
         self._ready_streams: dict[object, deque[WatchStream]] = {}  # by caller, in the order of their turns
         self._progress_requests: dict[WatchStream, int] = {}  # the revision that each stream must reach
         self._history = HistoryCache(backend, limits)
+
         self.response_budget = 0  # how many more responses the current step may build
         # Responses that other watches can reuse in this step, encoded without a watch id, by (feed, first revision).
         self.shared_responses: dict[tuple[Feed, int], bytes] = {}
-        self._cached_header = (0, b"")  # (revision, encoded header)
-        # When the events since revision `_recent_start` fill half of the memory limit, all earlier ones are dropped.
-        # These are the feeds that have received events since then, and in the period before.
-        self._recent_feeds: dict[Feed, None] = {}
-        self._old_feeds: dict[Feed, None] = {}
+        self._cached_header = b""
+        self._cached_header_revision = 0
+
+        # When the events since revision `_recent_start` fill half of the memory limit, all earlier events are dropped.
+        self._recent_feeds: dict[Feed, None] = {}  # the feeds that have received events since `_recent_start`
+        self._old_feeds: dict[Feed, None] = {}  # the feeds that received events in the period before
         self._recent_start = self.revision + 1
         self._recent_bytes = 0
 
@@ -558,7 +580,9 @@ class WatchHub:
     def step(self) -> bool:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
         self.response_budget = self.limits.step_responses_max
-        self._cached_header = (0, b"")
+        self._cached_header = b""
+        self._cached_header_revision = 0
+
         if self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
             self._queue_next_page_of_changes()
         self._match_inbox()
@@ -566,10 +590,12 @@ class WatchHub:
             self._unpin()
         if self._has_new_compaction:
             self._notify_compaction()
+
         for _ in range(min(len(self._watches_to_schedule), self.limits.step_matches_max)):
             watch = self._watches_to_schedule.popleft()
             if not watch.is_closed:
                 watch.stream.schedule(watch)
+
         while self._ready_streams and self.response_budget > 0:
             caller = next(iter(self._ready_streams))
             streams = self._ready_streams.pop(caller)
@@ -577,6 +603,7 @@ class WatchHub:
             if streams:
                 self._ready_streams[caller] = streams
             stream.account.run_charged(stream.serve)
+
         self.shared_responses.clear()
         if self._progress_requests:
             self._send_requested_progress()
@@ -651,6 +678,7 @@ class WatchHub:
                 ranges.add(keys, own)
             own.add(feed)
             self._ranges_by_caller[caller] = ranges
+
         feeds = self._feeds.get(keys)
         if feeds is None:
             feeds = {}
@@ -741,20 +769,24 @@ class WatchHub:
             event = encode_event(change, store.changes.encoded_prev_kv(change) if prev_kv else b"")
             encoded.append(event)
             size += len(event)
+
         self.response_budget -= _PAGE_COST + len(changes) // _ROWS_PER_RESPONSE
         self.charge_budget(size_bytes=size)
         partial.size_bytes += size
         next_revision, partial.next_row = end
-        return partial.take(complete if next_revision == revision else len(encoded)), next_revision
+        if next_revision != revision:  # the last revision that was read is complete too
+            complete = len(encoded)
+        return partial.take(complete), next_revision
 
     def encode_header(self, revision: int) -> bytes:
         """Return an encoded `WatchResponse` with only a header, and charge one response to this step."""
         self.response_budget -= 1
-        if self._cached_header[0] != revision:
+        if self._cached_header_revision != revision:
             cluster_id, member_id, raft_term = self._backend.header_fields()
             header = ResponseHeader(cluster_id=cluster_id, member_id=member_id, raft_term=raft_term, revision=revision)
-            self._cached_header = (revision, WatchResponse(header=header).SerializeToString())
-        return self._cached_header[1]
+            self._cached_header = WatchResponse(header=header).SerializeToString()
+            self._cached_header_revision = revision
+        return self._cached_header
 
     @property
     def _has_changes_to_copy(self) -> bool:
@@ -805,6 +837,7 @@ class WatchHub:
         matches = 0
         revision = self._matched_revision
         is_mid_revision = revision != self.revision
+
         while inbox and matches < 2 * matches_max:  # a step may overrun its limit to finish a revision
             change = inbox[0]
             if change.revision != revision:
@@ -821,11 +854,13 @@ class WatchHub:
                         encoded = encodings[selection.prev_kv]
                         if not encoded:
                             previous = store.changes.encoded_prev_kv(change) if selection.prev_kv else b""
-                            encoded = encodings[selection.prev_kv] = encode_event(change, previous)
+                            encoded = encode_event(change, previous)
+                            encodings[selection.prev_kv] = encoded
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
                         feeds_to_wake.setdefault(feed, revision)
                         matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT  # a large event counts as several matches
                         self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
+
         self._matched_revision = revision
         if not inbox:
             self._inbox_bytes = 0
@@ -843,6 +878,7 @@ class WatchHub:
         self.revision = revision
         self._feeds_to_wake = {}
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
+
         # Drop compacted events sooner than others, but not at once, which would cancel watches that lag only slightly.
         has_compacted_events = self._recent_start <= self.store.compacted_revision
         divisor = _COMPACTED_TRIM_DIVISOR if has_compacted_events else 2
@@ -869,7 +905,8 @@ class WatchHub:
         """Discard the copied changes and continue with `revision`."""
         self._inbox.clear()
         self._feeds_to_wake.clear()
-        self._inbox_bytes = self._next_row_to_copy = 0
+        self._inbox_bytes = 0
+        self._next_row_to_copy = 0
         self._next_revision_to_copy = revision
         self.revision = self._matched_revision = revision - 1
         self._unpin()

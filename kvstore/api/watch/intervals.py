@@ -104,12 +104,12 @@ class _Node(Generic[T]):
         self.order = _order(interval)
         self.item = item
         self.priority = hash(interval)  # hashes of bytes are salted, so clients cannot unbalance the tree
-        self.max_end = self.order[1]
+        _, self.max_end = self.order
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None
 
     def update_max_end(self) -> "_Node[T]":
-        max_end = self.order[1]
+        _, max_end = self.order
         for child in (self.left, self.right):
             if child is not None and child.max_end > max_end:
                 max_end = child.max_end

@@ -53,11 +53,14 @@ class WatchService(Service):
         await self._check_leader_and_cluster_id(context)  # again: a lock starts its watches long after it arrives
         if self._backend.cannot_apply:
             raise CannotApply(self._backend.cannot_apply)
+
         if self._progress_timer is None:
             self._schedule_progress()
         if self._account.is_exempt and not context.account.is_exempt:
             scheduler = context.account.scheduler
-            self._account = scheduler.shared_account(scheduler.group(scheduler.root, "node", "watches"))
+            group = scheduler.group(scheduler.root, "node", "watches")
+            self._account = scheduler.shared_account(group)
+
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
         if self._is_idle:
@@ -68,6 +71,7 @@ class WatchService(Service):
         unsubscribe = None
         if context.requires_leader:
             unsubscribe = self._no_leader_monitor.listeners.add(lambda: call.fail(NoLeader()))
+
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)
@@ -221,7 +225,9 @@ class _WatchCall:
         raise self._error
 
     async def close(self) -> None:
-        self._waiter = self._error = None  # the frames of an error refer to this object
+        # These may hold an error, whose traceback refers to this object.
+        self._waiter = None
+        self._error = None
         self._delivered.set(0)
         try:
             await run_in_slices(self.stream.close_in_steps(), self.context.account)

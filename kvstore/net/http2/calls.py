@@ -55,7 +55,7 @@ class Calls:
         last_stream_id: The highest stream id that the client has used.
         events: Events that `ServerConnection.receive` has yet to return.
         buffered_bytes: The size of the calls' headers, and of their incomplete or unconsumed messages.
-        missing_bytes: For each call with an incomplete message, oldest first, the size of the rest.
+        missing_bytes: The bytes that each incomplete message still lacks, by stream id, oldest first.
         initial_receive_window: A new stream's receive window in bytes, large enough for any permitted message.
     """
 
@@ -82,20 +82,20 @@ class Calls:
         stream = self.streams.get(stream_id)
         if stream is None:
             return
-        if (
-            stream.half_closed
-            and not isinstance(message, list)
-            and self._sender.try_respond_at_once(stream_id, stream, message)
-        ):
-            self._remove(stream_id, stream)
-        else:
-            self._sender.send(stream_id, stream, message)
-            self.end(stream_id)
+        if stream.half_closed and not isinstance(message, list):
+            is_sent = self._sender.try_respond_at_once(stream_id, stream, message)
+            if is_sent:
+                self._remove(stream_id, stream)
+                return
+        self._sender.send(stream_id, stream, message)
+        self.end(stream_id)
 
     def send(self, stream_id: int, message: ResponseData) -> bool:
         """Send on a response stream. Return False if flow control blocks it; the caller then waits for `Drained`."""
         stream = self.streams.get(stream_id)
-        return stream is None or self._sender.send(stream_id, stream, message)
+        if stream is None:
+            return True
+        return self._sender.send(stream_id, stream, message)
 
     def end(self, stream_id: int, status: Code = Code.OK, text: str = "", details: str = "") -> None:
         """End the call with a status, once its queued messages have been sent. A long `text` is truncated.
@@ -106,7 +106,8 @@ class Calls:
         if stream is None or stream.trailers is not None:
             return
         # If the trailers have to wait behind queued data, `on_send_queue_drained` removes the stream later.
-        if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX], details):
+        is_sent = self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX], details)
+        if is_sent:
             self._remove(stream_id, stream)
 
     def end_all(self, status: Code, text: str) -> None:
@@ -142,7 +143,8 @@ class Calls:
         """Open a stream, or answer with the HTTP error in `headers.http_status` if the request is not valid gRPC."""
         if len(self.streams) >= STREAMS_MAX:
             raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"more than {STREAMS_MAX} concurrent streams")
-        stream = self.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
+        stream = Stream(headers, self._sender.peer_settings.stream_window)
+        self.streams[stream_id] = stream
         stream.half_closed = bool(flags & END_STREAM)
         if headers.http_status != 200:
             self._sender.send_http_error(stream_id, stream, headers.http_status)
@@ -171,35 +173,36 @@ class Calls:
         if stream is None or stream.half_closed:
             self._check_closed_locally(stream_id)
             return
+
         if stream.reader is None:
             stream.reader = MessageReader(bytes_max=self._message_bytes_max)
             stream.receive_window = self.initial_receive_window
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
+
         messages = stream.reader.feed(strip_padding(flags, payload) if flags else payload)
         if stream.reader.missing_bytes:
             self.missing_bytes[stream_id] = stream.reader.missing_bytes
         else:
             self.missing_bytes.pop(stream_id, None)
-        if (
-            flags & END_STREAM
-            and stream.awaits_first_message
-            and len(messages) == 1
-            and not stream.reader.incomplete_bytes
-        ):
+
+        completes_new_call = flags & END_STREAM and stream.awaits_first_message
+        if completes_new_call and len(messages) == 1 and not stream.reader.incomplete_bytes:
             stream.awaits_first_message = False
             stream.half_closed = True
             self._count_buffers(stream)  # the application counts the message from here on
             self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return
+
         stream.messages_received += len(messages)
         if messages and stream.awaits_first_message:
             self._emit_started(stream_id, stream)
         for message in messages:
-            stream.unconsumed_bytes += MESSAGE_PREFIX_BYTES + len(message)  # or empty ones would be free
+            stream.unconsumed_bytes += MESSAGE_PREFIX_BYTES + len(message)  # the prefix makes empty messages count too
             self.events.append(make_event(MessageReceived, (stream_id, message)))
         self._count_buffers(stream)
+
         if flags & END_STREAM:
             self._half_close(stream_id, stream)
         elif stream.receive_window < self._low_window:
@@ -221,7 +224,10 @@ class Calls:
         """Handle a stream's WINDOW_UPDATE, and call `on_send_queue_drained` if all its queued data can be sent."""
         self._check_not_idle(stream_id)
         stream = self.streams.get(stream_id)
-        if stream is not None and self._sender.update_stream_window(stream_id, stream, increment):
+        if stream is None:
+            return
+        is_drained = self._sender.update_stream_window(stream_id, stream, increment)
+        if is_drained:
             self.on_send_queue_drained(stream_id)
 
     def adjust_send_windows(self, change: int) -> None:
@@ -290,7 +296,9 @@ class Calls:
             return
         used = self.initial_receive_window - stream.receive_window
         consumed = used - stream.unconsumed_bytes - stream.reader.incomplete_bytes
-        if consumed > self.initial_receive_window // 4 or (consumed > 0 and used > self.initial_receive_window // 2):
+        is_large_increment = consumed > self.initial_receive_window // 4
+        is_running_low = used > self.initial_receive_window // 2
+        if is_large_increment or (is_running_low and consumed > 0):
             stream.receive_window += consumed
             self._sender.write_frame(window_update(stream_id, consumed))
 
@@ -314,4 +322,5 @@ class Calls:
     def _mark_closed_locally(self, stream_id: int) -> None:
         self.closed_locally[stream_id] = None
         if len(self.closed_locally) > _CLOSED_LOCALLY_MAX:
-            del self.closed_locally[next(iter(self.closed_locally))]
+            oldest = next(iter(self.closed_locally))
+            del self.closed_locally[oldest]

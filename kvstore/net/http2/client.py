@@ -28,7 +28,10 @@ _pack_message_prefix: Final = Struct(">xL").pack  # gRPC's compression flag (0) 
 def goaway_text(data: bytes) -> str | None:
     """Return the explanation in a GOAWAY frame, or None if `data` does not start with such a frame."""
     is_goaway = data[3:4] == bytes([frames.GOAWAY])  # the frame type follows the three length bytes
-    return data[frames.FRAME_HEADER_BYTES + _GOAWAY_TEXT_OFFSET :].decode(errors="replace") if is_goaway else None
+    if not is_goaway:
+        return None
+    payload = data[frames.FRAME_HEADER_BYTES :]
+    return payload[_GOAWAY_TEXT_OFFSET:].decode(errors="replace")
 
 
 class ClientCall:
@@ -48,13 +51,17 @@ class ClientCall:
         self.end_reason: str | None = None
         self.awaits_ping_reply = False
         self._settings = PeerSettings()
-        self._connection_window = self._stream_window = frames.WINDOW_DEFAULT
+        self._connection_window = frames.WINDOW_DEFAULT
+        self._stream_window = frames.WINDOW_DEFAULT
         self._unsent = memoryview(b"")
-        self._unparsed = self._header_block = b""
-        self._headers_end_stream = self._is_half_closed = False
+        self._unparsed = b""
+        self._header_block = b""
+        self._headers_end_stream = False
+        self._is_half_closed = False
         self._unacknowledged_bytes = 0
         self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
         self._reader = MessageReader(bytes_max=_RESPONSE_BYTES_MAX)
+
         target = ((":method", "POST"), (":scheme", scheme), (":path", path), (":authority", authority))
         block = encode_header_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
         self._output: list[bytes | memoryview] = [
@@ -123,9 +130,13 @@ class ClientCall:
         return messages
 
     def _frame_unsent(self) -> None:
+        """Move as much of the unsent message to the output as flow control allows."""
         unsent = self._unsent
         frame_bytes_max = self._settings.frame_bytes_max
-        while (size := min(len(unsent), self._connection_window, self._stream_window, frame_bytes_max)) > 0:
+        while unsent:
+            size = min(len(unsent), self._connection_window, self._stream_window, frame_bytes_max)
+            if size <= 0:
+                break
             self._output += (_pack_data_header(size << 8, _STREAM_ID), unsent[:size])
             unsent = unsent[size:]
             self._connection_window -= size
@@ -135,7 +146,8 @@ class ClientCall:
     def _on_data(self, flags: int, payload: bytes) -> list[bytes]:
         self._unacknowledged_bytes += len(payload)
         if self._unacknowledged_bytes >= frames.WINDOW_DEFAULT // 2:
-            self._output += (frames.window_update(stream, self._unacknowledged_bytes) for stream in (0, _STREAM_ID))
+            self._output.append(frames.window_update(0, self._unacknowledged_bytes))
+            self._output.append(frames.window_update(_STREAM_ID, self._unacknowledged_bytes))
             self._unacknowledged_bytes = 0
         if flags & frames.END_STREAM:
             self.end_reason = "the call ended without a status"
@@ -180,4 +192,5 @@ class ClientCall:
             self.end_reason = f"HTTP status {fields[':status']}"
         elif self._headers_end_stream:
             status = _STATUS_NAMES.get(fields.get("grpc-status", ""), "UNKNOWN")
-            self.end_reason = f"{status} {unquote(fields.get('grpc-message', ''))}".rstrip()
+            text = unquote(fields.get("grpc-message", ""))
+            self.end_reason = f"{status} {text}".rstrip()

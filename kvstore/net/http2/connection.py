@@ -48,7 +48,7 @@ from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, 
 UPLOAD_PROGRESS_BYTES: Final = 64 << 10
 """A connection's requests are advancing, rather than being held open, if this much arrives between two checks."""
 
-_ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")  # in a GOAWAY that ends no call (RFC 9113, section 6.8)
+_ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")  # a GOAWAY with this stream id ends no call (RFC 9113, section 6.8)
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
 _STREAM_ID_BYTES: Final = 100  # approximate memory of an entry in `Calls.closed_locally`
@@ -83,6 +83,7 @@ class ServerConnection:
         self._has_preface = False
         self._has_settings = False
         self._partial_headers: _PartialHeaders | None = None
+
         settings = encode_settings(
             streams_max=STREAMS_MAX,
             stream_window=self.calls.initial_receive_window,
@@ -109,9 +110,12 @@ class ServerConnection:
             data = self._unparsed + data
         try:
             offset = 0 if self._has_preface else self._read_preface(data)
-            self._unparsed = data[self._read_frames(data, offset, should_stop) if self._has_preface else offset :]
+            if self._has_preface:
+                offset = self._read_frames(data, offset, should_stop)
+            self._unparsed = data[offset:]
         except Http2ConnectionError as error:
             self.close(error.code, error.text)
+
         if self._receive_window < _RECEIVE_WINDOW_BYTES // 2:
             self._sender.write_frame(window_update(0, _RECEIVE_WINDOW_BYTES - self._receive_window))
             self._receive_window = _RECEIVE_WINDOW_BYTES
@@ -119,12 +123,13 @@ class ServerConnection:
         return events
 
     def set_room(self, size_bytes: int) -> list[int]:
-        """Let at most `size_bytes` more of the responses into the output, until the next call.
+        """Allow at most `size_bytes` more response data into the output, until this method is called again.
 
         Returns:
             The ids of the streams that may send again. They get no `Drained` event.
         """
-        if not (drained := self._sender.set_room(size_bytes)):
+        drained = self._sender.set_room(size_bytes)
+        if not drained:
             return drained
         calls = self.calls
         for stream_id in drained:
@@ -144,8 +149,9 @@ class ServerConnection:
         self._take_partial_headers()
         for stream_id in list(self.calls.streams):
             self.calls.cancel(stream_id)
-        last = self.calls.last_stream_id.to_bytes(4, "big")
-        self._sender.write_frame(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
+        last_stream_id = self.calls.last_stream_id.to_bytes(4, "big")
+        payload = last_stream_id + code.to_bytes(4, "big") + text.encode("utf-8")
+        self._sender.write_frame(frame(GOAWAY, 0, 0, payload))
 
     def drain(self) -> None:
         """Ask the client to start its further calls on a new connection. All calls on this one are still served."""
@@ -157,14 +163,16 @@ class ServerConnection:
         """Identify everything that the client has sent only in part, unless flow control may be blocking the rest.
 
         Returns:
-            Identifiers that stay the same while bytes only trickle in, so comparing two results detects such a sender.
+            An identifier for each incomplete item. If the same identifier is in two results, the client has sent little
+            or nothing of that item in between.
         """
-        parts: set[Hashable] = {
-            ("message", stream_id, stream.messages_received, self._received_bytes // UPLOAD_PROGRESS_BYTES)
-            for stream_id, stream in self.calls.streams.items()
+        parts: set[Hashable] = set()
+        progress = self._received_bytes // UPLOAD_PROGRESS_BYTES
+        for stream_id, stream in self.calls.streams.items():
+            has_incomplete_message = stream.reader is not None and stream.reader.incomplete_bytes
             # While the server has not consumed a stream's earlier messages, flow control may be blocking the client.
-            if stream.reader is not None and stream.reader.incomplete_bytes and not stream.unconsumed_bytes
-        }
+            if has_incomplete_message and not stream.unconsumed_bytes:
+                parts.add(("message", stream_id, stream.messages_received, progress))
         if not self._has_settings:
             parts.add("preface")
         if self._unparsed:
@@ -189,10 +197,14 @@ class ServerConnection:
         """The approximate memory that the client has made this connection hold."""
         if self.closed:
             return 0
-        partial_bytes = len(self._unparsed) + (len(self._partial_headers.data) if self._partial_headers else 0)
-        call_bytes = _STREAM_BYTES * len(self.calls.streams) + _STREAM_ID_BYTES * len(self.calls.closed_locally)
-        unsent_bytes = self.unsent_response_bytes if self._sender.parts or self._sender.blocked_bytes else 0
-        return partial_bytes + self._header_reader.cache_bytes + call_bytes + self.calls.buffered_bytes + unsent_bytes
+        size = len(self._unparsed) + self._header_reader.cache_bytes + self.calls.buffered_bytes
+        size += _STREAM_BYTES * len(self.calls.streams)
+        size += _STREAM_ID_BYTES * len(self.calls.closed_locally)
+        if self._partial_headers is not None:
+            size += len(self._partial_headers.data)
+        if self._sender.parts or self._sender.blocked_bytes:
+            size += self.unsent_response_bytes
+        return size
 
     # Frames
 
@@ -214,6 +226,7 @@ class ServerConnection:
                 raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {size} bytes")
             if offset > end:
                 return begin - FRAME_HEADER_BYTES
+
             # The two frames of an ordinary unary call have fast paths, unless only CONTINUATION may follow.
             if self._partial_headers is not None:
                 is_handled = False
@@ -225,6 +238,7 @@ class ServerConnection:
                 is_handled = False
             if is_handled:
                 continue
+
             self._on_frame(kind, flags, stream_id & 0x7FFFFFFF, data[begin:offset])
             if offset < end and should_stop():
                 self.has_unread_frames = True
@@ -232,7 +246,7 @@ class ServerConnection:
         return offset
 
     def _try_whole_request(self, stream_id: int, data: bytes, begin: int, end: int) -> bool:
-        """Process a last DATA frame if `data[begin:end]` is its call's only message, and return whether it is."""
+        """Handle a final DATA frame if `data[begin:end]` is its call's only message. Return whether it was handled."""
         stream = self.calls.streams.get(stream_id)
         if stream is None or not stream.awaits_first_message:
             return False
@@ -241,8 +255,10 @@ class ServerConnection:
         message_begin = begin + MESSAGE_PREFIX_BYTES
         if end < message_begin or data[begin]:  # the first byte says whether the message is compressed
             return False
-        if int.from_bytes(data[begin + 1 : message_begin], "big") != end - message_begin:
+        message_bytes = int.from_bytes(data[begin + 1 : message_begin], "big")
+        if message_bytes != end - message_begin:
             return False
+
         stream.awaits_first_message = False
         stream.half_closed = True
         self.calls.events.append(make_event(UnaryCallReceived, (stream_id, stream.headers, data[message_begin:end])))
@@ -250,7 +266,7 @@ class ServerConnection:
         return True
 
     def _try_cached_headers(self, stream_id: int, block: bytes) -> bool:
-        """Open a stream if its header block has been seen before and needs no event, and return whether it has."""
+        """Open a stream if its header block is cached and needs no event. Return whether the stream was opened."""
         calls = self.calls
         headers = self._header_reader.cache.get(block)
         if headers is None or calls.starts_early(headers):
@@ -265,7 +281,9 @@ class ServerConnection:
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if not self._has_settings and (kind != SETTINGS or flags & ACK):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
-        if (self._partial_headers is None) == (kind == CONTINUATION):
+        expects_continuation = self._partial_headers is not None
+        is_continuation = kind == CONTINUATION
+        if is_continuation != expects_continuation:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "missing or unexpected CONTINUATION")
         try:
             if kind == DATA:
@@ -346,7 +364,8 @@ class ServerConnection:
         before = self._sender.peer_settings.stream_window
         self._sender.peer_settings.update(payload)
         self._sender.write_frame(frame(SETTINGS, ACK, 0))
-        if change := self._sender.peer_settings.stream_window - before:
+        change = self._sender.peer_settings.stream_window - before
+        if change:
             self.calls.adjust_send_windows(change)
 
     def _on_push_promise(self, _flags: int, _stream_id: int, _payload: bytes) -> None:
@@ -382,7 +401,7 @@ def _check_stream_zero(stream_id: int, frame_name: str) -> None:
         raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{frame_name} on stream {stream_id}, expected stream 0")
 
 
-# For the frame types from 1 on.
+# The handler of frame type N is at index N - 1. `_on_frame` itself handles DATA, which is type 0.
 _HANDLERS: Final[tuple[Callable[[ServerConnection, int, int, bytes], None], ...]] = (
     ServerConnection._on_headers,  # noqa: SLF001
     ServerConnection._on_priority,  # noqa: SLF001

@@ -2,7 +2,8 @@
 
 After a client's first calls have filled the dynamic table, its header blocks repeat byte for byte. Parsed blocks are
 therefore cached. The cache is cleared whenever the table changes, since the same bytes may then mean other headers.
-A call with a deadline, as most calls of Go clients are, has a new block. It is decoded, but usually not parsed again.
+Most calls of Go clients have a deadline, which makes each block different. Such a block has to be decoded, but the
+result of parsing an earlier block can usually be reused.
 
 Responses do not use the dynamic table, so all connections share the same encoded blocks. The first block on a
 connection sets the table size to zero, which satisfies any limit that the client may set later.
@@ -76,29 +77,28 @@ def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
                 raise _malformed(name)
             pseudo[name] = value
         else:
-            if (
-                not _VALID_NAME.fullmatch(name)
-                or name in _CONNECTION_SPECIFIC
-                or (name == b"te" and value != b"trailers")
-            ):
-                raise _malformed(name)
-            if b"\0" in value or b"\r" in value or b"\n" in value:
+            is_connection_specific = name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers")
+            has_invalid_value = b"\0" in value or b"\r" in value or b"\n" in value
+            if is_connection_specific or has_invalid_value or not _VALID_NAME.fullmatch(name):
                 raise _malformed(name)
             regular.append((name.decode("ascii"), value.decode("latin-1")))
+
     for name in (b":method", b":scheme", b":path"):
         if not pseudo.get(name):
             raise _malformed(name)
+
     named = dict(regular)
     http_status = 200
     if pseudo[b":method"] != b"POST":
         http_status = 405
     elif not re.fullmatch(r"application/grpc([+;].*)?", named.get("content-type", "")):
         http_status = 415
+    metadata = tuple((name, value) for name, value in regular if name not in _RESERVED_HEADERS)
     return RequestHeaders(
         path=pseudo[b":path"].decode("latin-1"),
         timeout_s=_timeout_s(named.get("grpc-timeout")),
         encoding=named.get("grpc-encoding", "identity"),
-        metadata=tuple(field for field in regular if field[0] not in _RESERVED_HEADERS),  # `-bin` values stay encoded
+        metadata=metadata,  # `-bin` values stay encoded
         http_status=http_status,
     )
 
@@ -120,8 +120,10 @@ def _timeout_s(text: str | None) -> float:
         return math.inf
     if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):
         raise _malformed(b"grpc-timeout")
-    digits = str(int(text[:-1]))
-    return int(digits[:2].ljust(len(digits), "0")) * _SECONDS_PER_TIMEOUT_UNIT[text[-1]]
+    unit = text[-1]
+    digits = str(int(text[:-1]))  # without leading zeros
+    rounded = digits[:2].ljust(len(digits), "0")
+    return int(rounded) * _SECONDS_PER_TIMEOUT_UNIT[unit]
 
 
 class _Table(HeaderTable):
@@ -143,38 +145,51 @@ class HeaderReader:
 
     def __init__(self) -> None:
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
-        self._table = self._decoder.header_table = _Table()
+        self._table = _Table()
+        self._decoder.header_table = self._table
         self.cache: dict[bytes, RequestHeaders] = {}
         self.cache_bytes = 0
         self._interned: dict[object, RequestHeaders] = {}  # by their fields, with the timeout rounded
 
     def read(self, block: bytes) -> RequestHeaders:
-        """Decode and parse request headers. Equal ones are usually the same object, unless they are large.
+        """Decode and parse request headers. Equal headers usually return the same object, unless they are large.
 
         Raises:
             Http2ConnectionError: If the block cannot be decoded.
             Http2StreamError: If the headers are malformed.
         """
         headers = self.cache.get(block)
+        if headers is not None:
+            return headers
+
+        insertions = self._table.insertions
+        fields = self.decode(block)
+        rounded_fields: list[object] = []
+        for field in fields:
+            name, value = field
+            if name == b"grpc-timeout":
+                rounded_fields.append(_timeout_s(value.decode("latin-1")))
+            else:
+                rounded_fields.append(field)
+        key = tuple(rounded_fields)
+
+        headers = self._interned.get(key)
         if headers is None:
-            insertions = self._table.insertions
-            fields = self.decode(block)
-            key = tuple(
-                [_timeout_s(field[1].decode("latin-1")) if field[0] == b"grpc-timeout" else field for field in fields]
-            )
-            if (headers := self._interned.get(key)) is None:
-                headers = parse_headers(fields)
-                if sum(len(name) + len(value) + _OBJECT_BYTES for name, value in fields) > _CACHE_ENTRY_BYTES_MAX:
-                    return headers
-                if len(self._interned) >= _INTERNED_MAX:
-                    self._interned.clear()
-                self._interned[key] = headers
-            if headers.http_status == 200 and self._table.insertions == insertions and not _resizes_table(block):
-                size = len(block) + headers.size
-                if self.cache_bytes + size > _CACHE_BYTES_MAX:
-                    self._clear_cache()
-                self.cache[block] = headers
-                self.cache_bytes += size
+            headers = parse_headers(fields)
+            fields_bytes = sum(len(name) + len(value) + _OBJECT_BYTES for name, value in fields)
+            if fields_bytes > _CACHE_ENTRY_BYTES_MAX:
+                return headers
+            if len(self._interned) >= _INTERNED_MAX:
+                self._interned.clear()
+            self._interned[key] = headers
+
+        has_changed_table = self._table.insertions != insertions or _resizes_table(block)
+        if headers.http_status == 200 and not has_changed_table:
+            size = len(block) + headers.size
+            if self.cache_bytes + size > _CACHE_BYTES_MAX:
+                self._clear_cache()
+            self.cache[block] = headers
+            self.cache_bytes += size
         return headers
 
     def decode(self, block: bytes) -> Sequence[tuple[bytes, bytes]]:

@@ -1,8 +1,8 @@
 """Outgoing frames and send-side flow control (RFC 9113, section 5.2).
 
-Data that exceeds a window is queued on its stream, and so is data for which the socket has no *room*: what has been put
-into the output can no longer be overtaken. Streams that wait only for the connection's window or for room are served
-round-robin, one frame each, so that a large response does not delay small ones.
+Data that exceeds a window is queued on its stream. So is data that exceeds the *room*, the amount that the socket can
+take now, because no other response can overtake data that is already in the output. Streams that wait only for the
+connection's window or for room are served round-robin, one frame each, so a large response does not delay small ones.
 """
 
 import sys
@@ -47,6 +47,7 @@ _pack_response_end: Final = Struct(f">5sL{len(_OK_TRAILERS)}s").pack
 
 
 def _whole_size(rest: memoryview) -> int:
+    """Return the size of the whole byte string that a view keeps in memory."""
     return len(cast("bytes", rest.obj))
 
 
@@ -82,7 +83,8 @@ class Sender:
 
     def take_output(self) -> bytes:
         """Remove and return the output buffer."""
-        if not (parts := self.parts):
+        parts = self.parts
+        if not parts:
             return b""
         self.parts = []
         self.output_data_bytes = 0
@@ -104,6 +106,7 @@ class Sender:
             if size > self.peer_settings.frame_bytes_max or size > self.room_bytes:
                 return False
             self.room_bytes -= size
+
         self.connection_window -= size
         self.copied_bytes += size
         self.parts += (
@@ -132,25 +135,30 @@ class Sender:
         if not stream.headers_sent:
             stream.headers_sent = True
             self._write_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
+
         if isinstance(message, tuple):
-            # Written as five bytes, a length begins with the zero byte that means "not compressed".
-            parts = [
-                part for item in message for part in (len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"), item) if part
-            ]
+            parts = []
+            for item in message:
+                # Written as five bytes, a length begins with the zero byte that means "not compressed".
+                parts.append(len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"))
+                if item:
+                    parts.append(item)
             is_large = sum(map(len, message)) > _COPY_BYTES_MAX
-            return self._enqueue(stream_id, stream, parts if is_large else [b"".join(parts)])  # joined to share frames
+            if not is_large:
+                parts = [b"".join(parts)]  # so that the messages share frames
+            return self._enqueue(stream_id, stream, parts)
+
         if isinstance(message, list) or len(message) > _COPY_BYTES_MAX:
             parts = message if isinstance(message, list) else [message]
-            return self._enqueue(stream_id, stream, [_NOT_COMPRESSED + sum(map(len, parts)).to_bytes(4, "big"), *parts])
+            message_bytes = sum(map(len, parts))
+            prefix = _NOT_COMPRESSED + message_bytes.to_bytes(4, "big")
+            return self._enqueue(stream_id, stream, [prefix, *parts])
+
         size = len(message) + MESSAGE_PREFIX_BYTES
         prefix = _NOT_COMPRESSED + len(message).to_bytes(4, "big")
-        if (
-            not stream.send_queue
-            and size <= self.connection_window
-            and size <= stream.send_window
-            and size <= self.peer_settings.frame_bytes_max
-            and size <= self.room_bytes
-        ):
+        fits_windows = size <= self.connection_window and size <= stream.send_window
+        fits_frame = size <= self.peer_settings.frame_bytes_max
+        if not stream.send_queue and fits_windows and fits_frame and size <= self.room_bytes:
             self.room_bytes -= size
             self.connection_window -= size
             stream.send_window -= size
@@ -221,7 +229,9 @@ class Sender:
         stream.send_window += increment
         if stream.send_window > WINDOW_MAX:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, f"window too large: {stream.send_window} bytes")
-        return bool(stream.send_queue) and self._drain_stream(stream_id, stream)
+        if not stream.send_queue:
+            return False
+        return self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Send as much of one stream's queue as the windows allow, and return whether that was all.
@@ -246,15 +256,18 @@ class Sender:
             first = stream.send_queue[0]
             frame_bytes = _TURN_BYTES if ready else self.peer_settings.frame_bytes_max
             size = min(len(first), self.connection_window, stream.send_window, frame_bytes, self.room_bytes)
-            self.room_bytes -= size
             if size == len(first):
                 self.blocked_bytes -= _whole_size(stream.send_queue.popleft())
             else:
                 stream.send_queue[0] = first[size:]
+
+            self.room_bytes -= size
             self.connection_window -= size
             stream.send_window -= size
             self.output_data_bytes += size
-            self.parts += (size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big"), first[:size])
+            header = size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big")
+            self.parts += (header, first[:size])
+
             if not stream.send_queue:
                 drained.append(stream_id)
                 self._end_if_drained(stream_id, stream)

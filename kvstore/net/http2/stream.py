@@ -35,7 +35,7 @@ class CallRejected(Exception):
 
 
 class Compressed(bytes):
-    """A message as it was sent. The application inflates it only once it has admitted the call."""
+    """A compressed message. The application decompresses it only after admitting the call."""
 
     __slots__ = ()
 
@@ -66,14 +66,18 @@ class MessageReader:
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._prefix = b""  # an incomplete length prefix
-        self._pieces: list[bytes] = []  # of the incomplete message, which the next fields describe
-        self._size = self.missing_bytes = 0
+        # These describe the incomplete message, if there is one.
+        self._pieces: list[bytes] = []
+        self._size = 0
+        self.missing_bytes = 0
         self._is_compressed = False
 
     @property
     def incomplete_bytes(self) -> int:
         """The bytes received so far of an incomplete message."""
-        return MESSAGE_PREFIX_BYTES + self._size - self.missing_bytes if self._pieces else len(self._prefix)
+        if not self._pieces:
+            return len(self._prefix)
+        return MESSAGE_PREFIX_BYTES + self._size - self.missing_bytes
 
     @property
     def held_bytes(self) -> int:
@@ -103,8 +107,12 @@ class MessageReader:
         elif self._prefix:
             data = self._prefix + data
             self._prefix = b""
-        elif int.from_bytes(data[:MESSAGE_PREFIX_BYTES]) == len(data) - MESSAGE_PREFIX_BYTES <= self._bytes_max:
-            return [data[MESSAGE_PREFIX_BYTES:]]  # the usual payload: one whole message, without the compression flag
+        else:
+            # The usual payload is one whole, uncompressed message. Its prefix, read as one number, is then its size.
+            size = int.from_bytes(data[:MESSAGE_PREFIX_BYTES])
+            if size == len(data) - MESSAGE_PREFIX_BYTES and size <= self._bytes_max:
+                return [data[MESSAGE_PREFIX_BYTES:]]
+
         while len(data) - offset >= MESSAGE_PREFIX_BYTES:
             begin = offset + MESSAGE_PREFIX_BYTES
             is_compressed = bool(data[offset])
@@ -121,7 +129,8 @@ class MessageReader:
                 self._size = size
                 self.missing_bytes = offset - len(data)
                 return messages
-            messages.append(Compressed(data[begin:offset]) if is_compressed else data[begin:offset])
+            message = data[begin:offset]
+            messages.append(Compressed(message) if is_compressed else message)
         self._prefix = data[offset:]
         return messages
 

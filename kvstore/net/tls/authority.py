@@ -64,6 +64,7 @@ class Authority:
             raise TlsConfigError(f"{error.filename} does not exist; 'kv-admin certs init' creates a CA") from error
         except (ValueError, TypeError) as error:
             raise TlsConfigError(f"{files.cert} and {files.key} must be unencrypted PEM files") from error
+
         matching = [certificate for certificate in bundle if certificate.public_key() == key.public_key()]
         if not matching or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise TlsConfigError(f"{files.key} is not the ECDSA or RSA key of a certificate in {files.cert}")
@@ -93,7 +94,8 @@ class Authority:
         Raises:
             TlsConfigError: If a host is neither a DNS name nor an IP address.
         """
-        names = [*dict.fromkeys(map(parse_host, (*hosts, *LOOPBACK_HOSTS)))]
+        host_names = [parse_host(host) for host in (*hosts, *LOOPBACK_HOSTS)]
+        names = list(dict.fromkeys(host_names))  # without duplicates
         names.append(x509.UniformResourceIdentifier(f"{NODE_URI_PREFIX}{node_id}"))
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         extensions = [usages, x509.SubjectAlternativeName(names)]
@@ -101,7 +103,8 @@ class Authority:
 
     def issue_client(self, user: str, *, days: float = CERTIFICATE_DAYS) -> KeyPair:
         """Issue a certificate whose common name is `user`, or raise `TlsConfigError` if that name is unsuitable."""
-        if not 0 < len(user.encode()) <= 64 or "/" in user or not user.isprintable():
+        has_valid_length = 0 < len(user.encode()) <= 64
+        if not has_valid_length or "/" in user or not user.isprintable():
             raise TlsConfigError(f"{user!r} cannot name a certificate; use 1 to 64 printable bytes without '/'")
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
         return self._issue(self.directory.client(user), user, [usages], days=days)
@@ -120,7 +123,10 @@ class Authority:
 
 
 def _is_current(path: Path) -> bool:
-    return path.exists() and x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc > _now()
+    if not path.exists():
+        return False
+    certificate = x509.load_pem_x509_certificate(path.read_bytes())
+    return certificate.not_valid_after_utc > _now()
 
 
 def _name(common_name: str) -> x509.Name:

@@ -48,6 +48,7 @@ class Certificate:
             extensions = {type(extension.value): extension.value for extension in parsed.extensions}
         except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
             raise ValueError(str(error)) from error
+
         names = extensions.get(x509.SubjectAlternativeName, ())
         uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
         usages = extensions.get(x509.ExtendedKeyUsage)
@@ -91,9 +92,13 @@ class Certificate:
         if not self.is_server_certificate:
             return f"{self} is a client certificate; a node needs one with serverAuth usage and its host as a SAN"
         if self.node_ids:
-            is_match = node_id is None or str(node_id) in self.node_ids
-            return None if is_match else f"{self} belongs to node {', '.join(self.node_ids)}, not to node {node_id}"
-        return self.host_mismatch_reason([address.rpartition(":")[0] for address in addresses]) if addresses else None
+            if node_id is None or str(node_id) in self.node_ids:
+                return None
+            return f"{self} belongs to node {', '.join(self.node_ids)}, not to node {node_id}"
+        if not addresses:
+            return None
+        hosts = [address.rpartition(":")[0] for address in addresses]
+        return self.host_mismatch_reason(hosts)
 
     def _covers(self, host: str) -> bool:
         """Match as in RFC 9525: the CN does not count, and a wildcard stands for one whole leftmost label."""
@@ -102,7 +107,8 @@ class Certificate:
         except ValueError:
             name = host.lower().rstrip(".")
             label, _, parent = name.partition(".")
-            return name in self.dns_names or bool(label and parent and f"*.{parent}" in self.dns_names)
+            matches_wildcard = bool(label and parent) and f"*.{parent}" in self.dns_names
+            return name in self.dns_names or matches_wildcard
 
 
 CertificateCheck: TypeAlias = Callable[[Certificate], str | None]
@@ -128,10 +134,16 @@ def parse_revoked(content: bytes) -> frozenset[Serial]:
     from cryptography import x509  # noqa: PLC0415
 
     try:
-        lists = [*map(x509.load_pem_x509_crl, _pem_blocks(content, b"X509 CRL"))] or [x509.load_der_x509_crl(content)]
+        lists = [x509.load_pem_x509_crl(block) for block in _pem_blocks(content, b"X509 CRL")]
+        if not lists:
+            lists = [x509.load_der_x509_crl(content)]
     except x509.InvalidVersion as error:
         raise ValueError(str(error)) from error
-    return frozenset((crl.issuer.rfc4514_string(), entry.serial_number) for crl in lists for entry in crl)
+
+    revoked: set[Serial] = set()
+    for crl in lists:
+        revoked.update((crl.issuer.rfc4514_string(), entry.serial_number) for entry in crl)
+    return frozenset(revoked)
 
 
 def _pem_blocks(content: bytes, label: bytes) -> list[bytes]:

@@ -38,9 +38,11 @@ def warn_if_tls_on_plaintext_port(first_bytes: bytes, transport: asyncio.BaseTra
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a socket, and the transport of the application. Call `handshake`, then `start`.
 
-    If the other side has presented a certificate, `get_extra_info` also accepts the names `certificate` (a
-    `Certificate`), `common_name` (set only if this port treats common names as user names) and `has_server_certificate`
-    (whether the certificate is also valid for server authentication and names a host or node id).
+    If the other side has presented a certificate, `get_extra_info` also accepts these names:
+
+    - `certificate`: the `Certificate`.
+    - `common_name`: its common name, but only if this port treats common names as user names.
+    - `has_server_certificate`: whether it is also valid for server authentication and names a host or node id.
     """
 
     _socket: asyncio.Transport
@@ -72,17 +74,21 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             TlsError: If the handshake fails or the certificate is rejected.
             ConnectionResetError: If the other side disconnects without giving a reason.
         """
-        if is_server := server_name is None:
+        is_server = server_name is None
+        if is_server:
             await self._wait_for_records(is_server=True)  # allocate no TLS state until the client sends something
+
         loaded = self._credentials.current  # replaced whenever the certificate files are reloaded
         context = loaded.server_context if is_server else loaded.client_context
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         while not self._continue_handshake():
             await self._wait_for_records(is_server=is_server)
+
         problem = self._check_certificate(check)
         if problem is not None:
             if is_server:  # `ssl` cannot send an alert after the handshake
-                self.write(_encode_refusal(problem, is_http2=self._ssl.selected_alpn_protocol() == "h2"))
+                is_http2 = self._ssl.selected_alpn_protocol() == "h2"
+                self.write(_encode_refusal(problem, is_http2=is_http2))
             raise TlsError(problem)
 
     def start(self, protocol: asyncio.Protocol) -> None:
@@ -116,17 +122,22 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def _check_certificate(self, check: CertificateCheck) -> str | None:
-        if (der := self._ssl.getpeercert(binary_form=True)) is None:
+        """Record the other side's certificate. Return the reason to reject it, or None to accept it."""
+        der = self._ssl.getpeercert(binary_form=True)
+        if der is None:
             return None  # OpenSSL permits this only for clients, and only if certificates are optional
         config = self._credentials.config
         try:
-            chain = [certificate := Certificate.from_der(der)]
+            certificate = Certificate.from_der(der)
+            chain = [certificate]
             if config.crl_file is not None:
                 # `SSLObject.get_verified_chain` is public only from Python 3.13.
-                for issuer in (cast("Any", self._ssl)._sslobj.get_verified_chain() or ())[1:]:  # noqa: SLF001
+                verified_chain = cast("Any", self._ssl)._sslobj.get_verified_chain() or ()  # noqa: SLF001
+                for issuer in verified_chain[1:]:
                     chain += parse_certificates(issuer.public_bytes().encode())
         except ValueError as error:
             return f"malformed certificate: {error}"
+
         self._info = {"certificate": certificate, "has_server_certificate": certificate.is_server_certificate}
         if config.identifies_users and certificate.common_name:
             self._info["common_name"] = certificate.common_name
@@ -142,7 +153,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise TlsError("the other side answered in plaintext; its port does not use TLS")
         problem = "plaintext was sent to a port that requires TLS"
         if not self.is_closing():
-            self._socket.write(_encode_refusal(problem, is_http2=self._first_bytes == _HTTP2_PREFACE_START))
+            is_http2 = self._first_bytes == _HTTP2_PREFACE_START
+            self._socket.write(_encode_refusal(problem, is_http2=is_http2))
         raise TlsError(problem)
 
     async def _wait_for_input(self) -> None:
@@ -178,18 +190,22 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._socket.pause_reading()  # until the handshake asks for more
             self._has_input.set()
             return
+
         parts = []
         has_ended = False
         try:
             while self._incoming.pending and not has_ended:
-                parts.append(self._ssl.read(_RECORD_BYTES_MAX))
-                has_ended = not parts[-1]
+                part = self._ssl.read(_RECORD_BYTES_MAX)
+                parts.append(part)
+                has_ended = not part
         except ssl.SSLWantReadError:
             self._send_records()  # the record was incomplete, or was a TLS message that may need an answer
         except ssl.SSLError as error:
             self._fail(error)
             return
-        if plaintext := b"".join(parts):
+
+        plaintext = b"".join(parts)
+        if plaintext:
             self._protocol.data_received(plaintext)
         if has_ended:
             self.close()
@@ -219,8 +235,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         try:
             for offset in range(0, len(view), _WRITE_BYTES_MAX):
                 part = view[offset : offset + _WRITE_BYTES_MAX]
-                while (written := self._ssl.write(part)) < len(part):
+                written = self._ssl.write(part)
+                while written < len(part):
                     part = part[written:]
+                    written = self._ssl.write(part)
                 self._send_records()
         except ssl.SSLError as error:
             self._fail(error)

@@ -94,7 +94,9 @@ class TlsCredentials:
         config = self.config
         if config.allowed_cns and certificate.common_name not in config.allowed_cns:
             return f"{certificate} does not have an allowed common name"
-        return certificate.host_mismatch_reason(config.allowed_hostnames) if config.allowed_hostnames else None
+        if config.allowed_hostnames:
+            return certificate.host_mismatch_reason(config.allowed_hostnames)
+        return None
 
     def check_revocation(self, chain: Sequence[Certificate], connection: asyncio.WriteTransport) -> str | None:
         """Return an error text if `chain` has a revoked certificate. If one is revoked later, abort `connection`."""
@@ -121,9 +123,11 @@ class TlsCredentials:
                 await run_in_own_thread(load)  # the files may be on a mount that hangs
             except TlsConfigError as error:
                 failure = str(error)
+
         if failure not in (None, self.reload_error):
             logger.error("cannot reload TLS files; keeping the previous ones", extra={"reason": failure})
         self.reload_error = failure
+
         if self._revoked is not revoked:
             logger.info("reloaded the revocation list", extra={"file": self.config.crl_file})
             for connection, serials in list(self._connections.items()):
@@ -140,11 +144,13 @@ class TlsCredentials:
             self._crl_content = content
 
     def _reload_certificates(self) -> None:
-        if (content := _read_files(self.config)) == self.current.content:
+        content = _read_files(self.config)
+        if content == self.current.content:
             return
         loaded = _load(self.config, content)
         path = self.config.cert_file
-        if problem := self._check_replacement(loaded):
+        problem = self._check_replacement(loaded)
+        if problem:
             raise TlsConfigError(f"{path}: {problem}; if this is intended, restart the node")
         if _read_files(self.config) == content:  # OpenSSL reads the files itself, so they must not have changed
             self.current = loaded
@@ -164,21 +170,31 @@ class TlsCredentials:
         # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
         if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)
-        return next((problem for check in checks if (problem := check(loaded)) and not check(self.current)), None)
+
+        for check in checks:
+            problem = check(loaded)
+            if problem and not check(self.current):
+                return problem
+        return None
 
     def _check_not_revoked(self, chain: Sequence[Certificate]) -> str | None:
-        return next((f"{one} has been revoked" for one in chain if one.serial in self._revoked), None)
+        for certificate in chain:
+            if certificate.serial in self._revoked:
+                return f"{certificate} has been revoked"
+        return None
 
     def _warn(self) -> None:
         config = self.config
         own = self.current.certificate
-        if problem := self._check_own_names(own):
+        problem = self._check_own_names(own)
+        if problem:
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
         for certificate in (own, *self.current.intermediates, *self.current.authorities):
             remaining = certificate.not_after - datetime.now(UTC)
             # Short-lived certificates are usually renewed automatically, when a third of their life is left.
             # Warn only when a quarter is left, which means that the renewal is overdue.
-            if remaining < min(_EXPIRY_WARNING, (certificate.not_after - certificate.not_before) / 4):
+            lifetime = certificate.not_after - certificate.not_before
+            if remaining < min(_EXPIRY_WARNING, lifetime / 4):
                 path = config.trusted_ca_file if certificate in self.current.authorities else config.cert_file
                 message = "certificate expires soon" if remaining > timedelta() else "certificate has expired"
                 fields = {"file": path, "common_name": certificate.common_name, "expires": certificate.not_after}
@@ -209,7 +225,8 @@ def _read(path: Path) -> bytes:
 
 
 def _read_files(config: TlsConfig) -> tuple[bytes, ...]:
-    return tuple(_read(path) if path else b"" for path in (config.cert_file, config.key_file, config.trusted_ca_file))
+    paths = (config.cert_file, config.key_file, config.trusted_ca_file)
+    return tuple(_read(path) if path else b"" for path in paths)
 
 
 def _parse(parse: Callable[[bytes], T], content: bytes, problem: str) -> T:
@@ -225,26 +242,32 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
     cert_pem, _, ca_pem = content
     certificate, *intermediates = _parse(parse_certificates, cert_pem, f"{path} is not a PEM certificate")
     authorities = _parse(parse_certificates, ca_pem, f"{ca_path} is not a PEM certificate") if ca_path else []
+
     if certificate.not_after < datetime.now(UTC):
         raise TlsConfigError(f"{path} expired on {certificate.not_after}; renew it")
     if certificate.not_before > datetime.now(UTC):
         raise TlsConfigError(f"{path} is not valid before {certificate.not_before}; check the clock")
     if not certificate.allows_server_auth:
         raise TlsConfigError(f"{path} is a client certificate; a node needs one with serverAuth usage")
+
     server = _context(config, is_server=True)
     client = _context(config, is_server=False)
     trust_problem = None
     if config.verify_own_certificate:
-        if problem := _check_handshake(server, client):
+        problem = _check_handshake(server, client)
+        if problem:
             raise TlsConfigError(f"{path} does not work with {ca_path}: {problem}")
     elif ca_path:  # verify only the server's end, since this certificate need not be valid for clients
-        trust_problem = _check_handshake(_context(replace(config, trusted_ca_file=None), is_server=True), client)
+        server_without_client_auth = _context(replace(config, trusted_ca_file=None), is_server=True)
+        trust_problem = _check_handshake(server_without_client_auth, client)
     return LoadedFiles(content, certificate, intermediates, authorities, trust_problem, server, client)
 
 
 def _check_intermediates(files: LoadedFiles) -> str | None:
-    expired = [one for one in files.intermediates if one.not_after < datetime.now(UTC)]
-    return f"the intermediate {expired[0]} expired on {expired[0].not_after}" if expired else None
+    for certificate in files.intermediates:
+        if certificate.not_after < datetime.now(UTC):
+            return f"the intermediate {certificate} expired on {certificate.not_after}"
+    return None
 
 
 def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
@@ -254,6 +277,7 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
     # A resumed session would skip the verification of a certificate that has since expired.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
+
     if is_server:
         context.num_tickets = 0
         # gRPC clients offer only h2. Clients that offer both, such as curl, want JSON, which needs HTTP/1.1.
@@ -264,12 +288,14 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
         # OpenSSL verifies only the chain. The names in the peer's certificate are checked after the handshake.
         context.check_hostname = False
         context.set_alpn_protocols(["h2"])
+
     try:
         context.set_ciphers(_openssl_ciphers(config.cipher_suites))
         if config.trusted_ca_file is not None:
             context.load_verify_locations(config.trusted_ca_file)
     except OSError as error:
         raise TlsConfigError(f"cannot use the cipher suites or {config.trusted_ca_file}: {error}") from error
+
     try:
         context.load_cert_chain(config.cert_file, config.key_file, password=b"")  # never prompt for a passphrase
     except OSError as error:
@@ -282,8 +308,9 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
 
 
 def _openssl_ciphers(suites: Sequence[str]) -> str:
-    names = [suite for suite in suites if suite not in _TLS_1_3_SUITES]  # those are always enabled
-    if unknown := [name for name in names if name not in _CIPHER_NAMES]:
+    names = [suite for suite in suites if suite not in _TLS_1_3_SUITES]  # TLS 1.3 suites are always enabled
+    unknown = [name for name in names if name not in _CIPHER_NAMES]
+    if unknown:
         example = next(iter(_CIPHER_NAMES))
         raise TlsConfigError(f"unknown or insecure cipher suite {unknown[0]}; expected a name such as {example}")
     return ":".join(_CIPHER_NAMES[name] for name in names) or _DEFAULT_CIPHERS
@@ -293,8 +320,9 @@ def _check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> str | No
     """Connect this node to itself in memory. Return why the handshake failed, or None if it succeeded."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
-    ends = (client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True))
-    for end in ends * 3:  # the longest handshake has three flights in each direction
+    client_end = client.wrap_bio(to_client, to_server)
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    for end in (client_end, server_end) * 3:  # the longest handshake has three flights in each direction
         try:
             end.do_handshake()
         except ssl.SSLWantReadError:

@@ -120,7 +120,7 @@ ROUTES: Final = {prefix + url: PATHS[name] for name, urls in _URLS.items() for u
 
 
 class HttpConnection(asyncio.Protocol):
-    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends.
+    """Serves one HTTP/1.1 connection, and calls `on_closed` when the connection ends.
 
     With `probes_only`, it serves monitoring endpoints such as /health and /metrics, but no API.
     `trusted_hosts` are the lower-case DNS names, or `*`, under which browsers may call the API without TLS.
@@ -145,14 +145,16 @@ class HttpConnection(asyncio.Protocol):
         self._probes = probes
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
+
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._received_bytes = 0  # of the current request and of those pipelined behind it
+        self._received_bytes = 0  # the size of the current request and of the requests pipelined behind it
         self._pipelined_bytes = 0  # received while the current request is being served
         self._handler_task: asyncio.Task[None] | None = None
         self._is_streaming = False
         self._is_new = True  # no request has been served yet
+
         self._timer = self._loop.call_later(min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S), self.abort)
         self._is_between_requests = False
         self._last_request_at = 0.0
@@ -182,10 +184,10 @@ class HttpConnection(asyncio.Protocol):
         self._transport.abort()
 
     def evict(self, reason: str) -> None:
-        """Close the connection. A request that has no response yet gets `reason`."""
+        """Close the connection. A request that has no response yet gets an error with the text `reason`."""
         error = ApiError(Code.UNAVAILABLE, reason)
         if self._http.our_state is h11.SEND_RESPONSE:
-            self._send_response(HttpResponse(http_status(error), _JSON, encode_error(error)))
+            self._send_response(_error_response(error))
         elif self._is_streaming and self._http.our_state is h11.SEND_BODY:
             self._send(h11.Data(data=encode_stream_error(error) + b"\n"), h11.EndOfMessage())
         if self._handler_task is not None:
@@ -217,6 +219,7 @@ class HttpConnection(asyncio.Protocol):
                 self._transport.pause_reading()
         if self._transport.is_closing():
             return
+
         if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
             self._is_between_requests = False
             self._last_request_at = self._loop.time()
@@ -333,7 +336,8 @@ class HttpConnection(asyncio.Protocol):
 
     def _expect_rest_of_body(self) -> None:
         if self._request is not None:
-            size = int(dict(self._request.headers).get(b"content-length", self._body_bytes_max))
+            headers = dict(self._request.headers)
+            size = int(headers.get(b"content-length", self._body_bytes_max))
             self._scheduled.expect(min(size, self._body_bytes_max) - len(self._body))
 
     def _reject_and_close(self, response: HttpResponse) -> None:
@@ -351,8 +355,12 @@ class HttpConnection(asyncio.Protocol):
         method = None if route is None else self._dispatcher.find(route)
         try:
             if request.method in (b"GET", b"HEAD"):
-                response = self._console_files.get(target) or await self._handle_get(target, query)
-                self._send_response(response or (_NOT_FOUND if method is None else _POST_ONLY))
+                response = self._console_files.get(target)
+                if response is None:
+                    response = await self._handle_get(target, query)
+                if response is None:
+                    response = _NOT_FOUND if method is None else _POST_ONLY
+                self._send_response(response)
             elif request.method == b"OPTIONS":  # HAProxy's default check. etcd answers it with 200 on every path.
                 self._send_response(await self._handle_get(target, query) or _EMPTY)
             elif method is None:
@@ -367,6 +375,7 @@ class HttpConnection(asyncio.Protocol):
                 await self._handle_unary(method, body, self._context(request))
             else:
                 await self._handle_stream(method, body, self._context(request))
+
             if self._account.is_anonymous and not self._can_write.is_set():
                 self._set_timeout(self._request_timeout_s)
             await self._can_write.wait()
@@ -394,11 +403,13 @@ class HttpConnection(asyncio.Protocol):
         if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
             self._close_transport()
             return
+
         self._http.start_next_cycle()
         pipelined, has_input_ended = self._http.trailing_data
         self._received_bytes = len(pipelined)
         self._pipelined_bytes = 0
         self._count_buffers()
+
         self._request = None
         self._last_request_at = self._loop.time()
         self._is_between_requests = not self._received_bytes
@@ -412,7 +423,7 @@ class HttpConnection(asyncio.Protocol):
             return await self._probes.get(path, query)
         except Exception as error:
             api_error = self._dispatcher.to_api_error(error, path)
-            return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
+            return _error_response(api_error)
 
     async def _decode(self, method: Method, body: bytes, context: Context, reservation: Reservation) -> list[Message]:
         await self._dispatcher.admit(method, context)
@@ -434,8 +445,9 @@ class HttpConnection(asyncio.Protocol):
                     pieces = await run_in_slices(encode_in_steps(response, reservation), self._account)
                 except Exception as error:
                     api_error = self._dispatcher.record_failure(error, method, measurement)
-                    self._send_response(HttpResponse(http_status(api_error), _JSON, encode_error(api_error)))
+                    self._send_response(_error_response(api_error))
                     return
+
             size = sum(map(len, pieces))
             self._dispatcher.bytes_sent += size
             if size <= _WRITE_BYTES:
@@ -474,7 +486,7 @@ class HttpConnection(asyncio.Protocol):
                                 head_sent = True
                                 self._send(_head(200, _JSON))
                             await self._send_results(method, item if isinstance(item, tuple) else (item,))
-                            del item  # or an idle stream would keep its last response, uncounted
+                            del item  # an idle stream must not keep memory that is no longer charged
             except Exception as error:
                 api_error = self._dispatcher.record_failure(error, method, measurement)
                 if not head_sent:
@@ -483,6 +495,7 @@ class HttpConnection(asyncio.Protocol):
                 self._send(h11.Data(data=encode_stream_error(api_error) + b"\n"))
             finally:
                 self._dispatcher.streams -= 1
+
         if not head_sent:
             self._send(_head(200, _JSON))
         self._send(h11.EndOfMessage())
@@ -536,6 +549,10 @@ def _head(
     return h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
 
 
+def _error_response(error: ApiError) -> HttpResponse:
+    return HttpResponse(http_status(error), _JSON, encode_error(error))
+
+
 def _check_head(request: h11.Request) -> HttpResponse | None:
     """Return the error response if the request's head is too large or its framing is ambiguous."""
     # h11 limits only the size of an incomplete head.
@@ -543,7 +560,9 @@ def _check_head(request: h11.Request) -> HttpResponse | None:
     if len(request.target) + header_bytes > HEAD_BYTES_MAX:
         return _HEAD_TOO_LARGE
     names = {name for name, _ in request.headers}
-    return _AMBIGUOUS_FRAMING if {b"content-length", b"transfer-encoding"} <= names else None
+    if b"content-length" in names and b"transfer-encoding" in names:
+        return _AMBIGUOUS_FRAMING
+    return None
 
 
 def _is_cross_origin(request: h11.Request) -> bool:
@@ -557,7 +576,10 @@ def _is_cross_origin(request: h11.Request) -> bool:
     site = headers.get(b"sec-fetch-site")
     if site is not None:
         return site not in (b"same-origin", b"none")
-    return b"origin" in headers and headers[b"origin"].partition(b"://")[2] != headers.get(b"host")
+    if b"origin" not in headers:
+        return False
+    _, _, origin_host = headers[b"origin"].partition(b"://")
+    return origin_host != headers.get(b"host")
 
 
 def _may_be_dns_rebinding(request: h11.Request, trusted_hosts: Collection[str]) -> bool:

@@ -28,11 +28,14 @@ _HEADERS: Final = (
 @cache
 def console_responses() -> Mapping[str, HttpResponse]:
     """Return the response for each of the console's URL paths. No request ever reaches the file system."""
-    responses = {
-        f"/ui/{file.name}": HttpResponse(200, f"{content_type}; charset=utf-8", file.read_bytes(), _HEADERS)
-        for file in (files("kvstore.api.frontend.gateway") / "ui").iterdir()
-        if (content_type := _CONTENT_TYPES.get(file.name.rpartition(".")[2]))
-    }
+    directory = files("kvstore.api.frontend.gateway") / "ui"
+    responses = {}
+    for file in directory.iterdir():
+        _, _, extension = file.name.rpartition(".")
+        if extension in _CONTENT_TYPES:
+            content_type = f"{_CONTENT_TYPES[extension]}; charset=utf-8"
+            responses[f"/ui/{file.name}"] = HttpResponse(200, content_type, file.read_bytes(), _HEADERS)
+
     # The redirect is relative, like all of the console's URLs, so that a proxy can serve the console under any path.
     redirect = HttpResponse(302, "text/plain", b"The console is at /ui/\n", (("Location", "ui/"),))
     return responses | {"/": redirect, "/ui": redirect, "/ui/": responses["/ui/index.html"]}

@@ -44,7 +44,7 @@ REQUESTS_PER_BODY_MAX: Final = 1024
 JSON_ITEMS_MAX: Final = 200_000
 """The most objects, arrays and commas in a body. Parsing this many takes about 20 ms, and cannot be paused."""
 _ITEM_BYTES: Final = 250  # approximate memory of one such item, as parsed JSON and as protobuf
-_SCALARS_MAX: Final = 1024  # in one array; requests have only short lists of URLs and filters
+_SCALARS_MAX: Final = 1024  # the most scalars in one array; requests have only short lists of URLs and filters
 _DEPTH_MAX: Final = 100  # as in protobuf
 _PIECE_BYTES: Final = 64  # approximate memory of a piece of the output, without its text
 _LARGE_BYTES: Final = 4 << 10  # a smaller message is encoded in one step
@@ -69,6 +69,7 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
     # Reserve memory for the text now. Otherwise many responses could start, and together outgrow the limit later.
     text_bytes = size * 4 // 3  # in base64
     reservation.add(size + text_bytes)
+
     if isinstance(response, list):
         # The last part has the header and the count. The others have only key-value pairs.
         summary = RangeResponse.FromString(response.pop())
@@ -86,15 +87,17 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
 
 
 def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
-    if message.ByteSize() < _LARGE_BYTES or not any(field.message_type for field in message.DESCRIPTOR.fields):
+    is_small = message.ByteSize() < _LARGE_BYTES
+    if is_small or not any(field.message_type for field in message.DESCRIPTOR.fields):
         pieces.append(encode_message(message))
         reservation.add(len(pieces[-1]) + _PIECE_BYTES)
         yield 1
         return
+
     pieces.append(b"{")
     for field, value in message.ListFields():
         if field.message_type is None:
-            pieces.append(encode_message(type(message)(**{field.name: value}))[1:-1])
+            pieces.append(_encode_scalar_field(type(message), field.name, value))
         elif is_repeated(field):
             pieces.append(b'"%b":[' % field.name.encode())
             yield from _encode_items(value, pieces, reservation)
@@ -104,6 +107,12 @@ def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resu
             yield from _encode(value, pieces, reservation)
         pieces.append(b",")
     pieces[-1] = b"}"
+
+
+def _encode_scalar_field(message_class: type[Message], name: str, value: object) -> bytes:
+    """Return `"name":value`, by encoding a message that has only this field and removing the braces."""
+    message = message_class(**{name: value})
+    return encode_message(message)[1:-1]
 
 
 def _encode_items(messages: Iterable[Message], pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
@@ -126,6 +135,7 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
     if items > JSON_ITEMS_MAX:
         raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
     reservation.add(3 * len(body) + _ITEM_BYTES * items)
+
     requests: list[Message] = []
     try:
         text = body.decode("utf-8")
@@ -134,8 +144,9 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
             if len(requests) == REQUESTS_PER_BODY_MAX:
                 raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
             value, position = _decoder.raw_decode(text, start.start())
-            requests.append(method.request_class())
-            yield from _decode(value, requests[-1], depth=1)
+            request = method.request_class()
+            requests.append(request)
+            yield from _decode(value, request, depth=1)
     except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
         name = method.request_class.__name__
         raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {name}: {error}") from None
@@ -148,6 +159,7 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
         raise ValueError("an object is expected")
     if depth > _DEPTH_MAX:
         raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
+
     fields = _fields(message.DESCRIPTOR)
     flat = {}
     nested = []
@@ -166,6 +178,7 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
             raise ValueError(f"{name} must be an array")
     json_format.ParseDict(flat, message, ignore_unknown_fields=True)
     yield 1
+
     for field, item in nested:
         target = getattr(message, field.name)
         if is_repeated(field):

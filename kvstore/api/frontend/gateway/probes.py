@@ -86,9 +86,9 @@ class Probes:
             case ["", "health"]:
                 serializable = parameters.get("serializable", [""])[0] == "true"
                 reason = await self._health(excluded, serializable=serializable)
-                return _json_response(
-                    503 if reason else 200, {"health": "false" if reason else "true", "reason": reason}
-                )
+                if reason:
+                    return _json_response(503, {"health": "false", "reason": reason})
+                return _json_response(200, {"health": "true", "reason": ""})
             case ["", probe] if probe in self._checks:
                 checks = {name: check for name, check in self._checks[probe].items() if name not in excluded}
                 return await _run_checks(checks, verbose=verbose)
@@ -100,7 +100,8 @@ class Probes:
     async def _health(self, excluded_alarms: Collection[str], *, serializable: bool) -> str:
         """Return why the node is unhealthy, or an empty string."""
         try:
-            for _, alarm in _alarms(await self._status()):
+            status = await self._status()
+            for _, alarm in _alarms(status):
                 if alarm not in excluded_alarms:
                     return f"ALARM {alarm}"
             if not serializable:  # a serializable check serves as a liveness probe, and a restart would not help
@@ -133,8 +134,8 @@ class Probes:
         status = await self._status()
         corrupt = {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}
         if corrupt:
-            members = (await self._call("Cluster/MemberList", MemberListRequest())).members
-            voters = {member.ID for member in members if not member.isLearner}
+            listed = await self._call("Cluster/MemberList", MemberListRequest())
+            voters = {member.ID for member in listed.members if not member.isLearner}
             lacks_healthy_quorum = 2 * len(corrupt & voters) >= len(voters)
             if status.header.member_id in corrupt or lacks_healthy_quorum:
                 raise _CheckFailed("alarm activated: CORRUPT")
@@ -172,15 +173,24 @@ async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpRes
             errors.append(error)
         else:
             report += f"[+]{name} ok\n"
+
     if errors:
         is_starting = any(isinstance(failure, NotReady) and failure.is_starting for failure in errors)
-        return HttpResponse(503, _TEXT, report.encode(), (("Retry-After", "1"),) if is_starting else ())
-    return HttpResponse(200, _TEXT, f"{report if verbose else ''}ok\n".encode())
+        headers = (("Retry-After", "1"),) if is_starting else ()
+        return HttpResponse(503, _TEXT, report.encode(), headers)
+    body = f"{report}ok\n" if verbose else "ok\n"
+    return HttpResponse(200, _TEXT, body.encode())
 
 
 def _alarms(status: Any) -> list[tuple[int, str]]:
     """Return the (member id, alarm name) pairs that a `StatusResponse` reports."""
-    return [(int(match[1] or 0), match[2]) for error in status.errors if (match := _ALARM.match(error))]
+    alarms = []
+    for error in status.errors:
+        match = _ALARM.match(error)
+        if match is not None:
+            member_id, name = match.groups()
+            alarms.append((int(member_id or 0), name))
+    return alarms
 
 
 def _json_response(status: int, value: object) -> HttpResponse:

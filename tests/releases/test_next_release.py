@@ -126,10 +126,10 @@ def test_up_back_and_up_again_under_writes(nodes, upgraded, tmp_path):
         install(upgraded, *members)
         last_pending = client.put("pending", "last").revision
         assert json.loads(run("-o", "json", "finalize-upgrade").stdout) == {"clusterVersion": NEXT_VERSION}
-        assert "pending" not in run("member", "list").stdout
         for node in members:
             node.call_rpc("KV/Range", RangeRequest(key=b"count"))  # lets it catch up
             append(node)
+        assert "pending" not in run("member", "list").stdout  # only now, because the list is a serializable read
         assert client.get("appended").value == b"xxx"
         hashes = client.maintenance.hash_kv(client.put("last", "").revision)
         assert len({each.hash for each in hashes if each.error is None}) == 1

@@ -2,7 +2,8 @@
 
 An archive has *bases*, which are ordinary backups, and *segments*, which hold the decided values of consecutive slots.
 Applying is deterministic, so replaying segments on a base rebuilds the whole state. These files never change, and their
-names are the only index. `archive.json` names the cluster and the current archiver, and says how far that has come.
+names are the only index. The *manifest*, `archive.json`, names the cluster and the current archiver, and records how
+much of the log has been copied.
 """
 
 import hashlib
@@ -50,20 +51,22 @@ class Manifest(NamedTuple):
 
     cluster_id: int = 0
     owner: str = ""  # the archiver; empty after a clean exit
-    renewals: int = 0
+    renewals: int = 0  # counts the rewrites, so that the manifest changes even while the cluster is idle
     end: int = 0  # all slots below this were written, which reveals the loss of the newest segments
     time_ms: int = 0  # when the cluster was last seen to have no later slot
-    foreign: str = ""  # the names of intact files from another history, which only the cluster can tell apart
+    foreign: str = ""  # the names of intact files from another history; recognizing them takes the running cluster
     drill_ms: int = 0  # the time of the state that the last successful drill restored
 
     @classmethod
     def read(cls, location: Location) -> "Manifest | None":
         """Return the manifest, or None if it is missing or damaged."""
-        if (content := location.read(MANIFEST)) is None:
+        content = location.read(MANIFEST)
+        if content is None:
             return None
         with suppress(ValueError, TypeError):
             manifest = cls(**json.loads(content))
-            if manifest.cluster_id and list(map(type, manifest)) == list(map(type, cls())):
+            has_right_types = list(map(type, manifest)) == list(map(type, cls()))
+            if manifest.cluster_id and has_right_types:
                 return manifest
         return None
 
@@ -80,8 +83,9 @@ def describe_lost_manifest(location: Location) -> str:
 class File(NamedTuple):
     """A file with the slots in [`first`, `end`), after which the store had at least `revision`.
 
-    A base has `first == end`. So has a *start*, an empty file that marks where the archiver began to follow the log,
-    at first or after a gap. `time_ms` is on the cluster's clock, and no stamp in the file is later.
+    `kind` is "base", "log" for a segment, or "start". A *start* marks where the archiver began to follow the log, at
+    first or after a gap. Bases and starts have `first == end`. `time_ms` is on the cluster's clock, and no timestamp in
+    the file is later.
     """
 
     first: int
@@ -97,7 +101,7 @@ class File(NamedTuple):
 
     @property
     def moment(self) -> str:
-        """The file's end, in words."""
+        """The revision and the time at the file's end, for messages."""
         return f"revision {self.revision} ({format_time(self.time_ms)})"
 
     def digest(self, content: bytes) -> bytes:
@@ -110,7 +114,8 @@ class File(NamedTuple):
 def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
     """List the bases, segments and starts that begin at `first_slot` or later, by slot. Other files are ignored."""
     files = {}
-    for name, version in location.versions(f"{first_slot:016}" if first_slot else "").items():
+    after = f"{first_slot:016}" if first_slot else ""
+    for name, version in location.versions(after).items():
         if match := _NAME.fullmatch(name):
             file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5])
             if file.name == name:  # otherwise a number has leading zeros
@@ -161,7 +166,7 @@ class Span:
 
 
 class Planner:
-    """Tells from the sorted names of an archive's files what they can restore. It reads nothing."""
+    """Works out which moments an archive can restore, from its sorted file names alone."""
 
     def __init__(self, url: str, files: Sequence[File], manifest: Manifest) -> None:
         self._url = url
@@ -171,6 +176,7 @@ class Planner:
             if not self.spans or self.spans[-1].files[-1].end < base.end:
                 self.spans.append(self._follow(base, files, manifest.end))
             self.spans[-1].bases.append(base)
+
         for span in self.spans:
             last = span.files[-1]
             span.since_ms = min(base.time_ms for base in span.bases)
@@ -180,6 +186,7 @@ class Planner:
                 span.until_ms = max(span.until_ms, manifest.time_ms)
 
     def _follow(self, base: File, files: Sequence[File], written_end: int) -> Span:
+        """Return the span that begins at `base`. The archiver has written all slots below `written_end`."""
         span = Span([base])
         end = base.end
         for file in files:
@@ -230,7 +237,7 @@ def _is_after(base: File, to: int | datetime | None) -> bool:
 
 
 def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> list[File]:
-    """Return as many of a base and its segments as it takes to reach `to`, or none if they end before it."""
+    """Return the first files of `files`, a base and its segments, that reach `to`. Return [] if they end before it."""
     if to is None:
         return [] if span.missing else files
     if isinstance(to, datetime):
@@ -259,7 +266,7 @@ class _UnusableFile(AdminError):
 
 
 class _RefusedBase(StorageRefused):
-    """The storage does not hand out a base. An older one may do."""
+    """The storage refuses to serve a base. The restore may still succeed from an older base."""
 
 
 class _Unreplayable(AdminError):
@@ -267,12 +274,12 @@ class _Unreplayable(AdminError):
 
 
 class Archive:
-    """An archive to restore from, as of the construction. Methods raise `AdminError`.
+    """An archive to restore from. Its files are listed once, by the constructor. Methods raise `AdminError`.
 
     A file that cannot be reached is never taken for unusable: that ends the work with `StorageUnavailable`.
 
     Args:
-        warn: Receives each file that turns out to be unusable. The others are used as if it did not exist.
+        warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
         end: Disregard the slots from this one on. A file must end there.
     """
 
@@ -282,26 +289,31 @@ class Archive:
         self.ignored: list[File] = []
         # Read the manifest first, so that the listing includes every file that the manifest implies.
         manifest = Manifest.read(location)
-        self._versions = versions = list_files(location)
-        self._files = [file for file in versions if end is None or file.end <= end]
+        self._versions = list_files(location)
+        self._files = [file for file in self._versions if end is None or file.end <= end]
         if manifest is None:
-            if versions:
+            if self._versions:
                 warn(describe_lost_manifest(location))
-            manifest = Manifest(end=max((file.end for file in self._files if file.kind != "base"), default=0))
+            segment_ends = [file.end for file in self._files if file.kind != "base"]
+            manifest = Manifest(end=max(segment_ends, default=0))
         self._manifest = manifest if end is None else manifest._replace(end=end)
-        self._ignore_misleading_files(versions, manifest)
+        self._ignore_misleading_files(manifest)
 
-    def _ignore_misleading_files(self, versions: dict[File, Version], manifest: Manifest) -> None:
+    def _ignore_misleading_files(self, manifest: Manifest) -> None:
         location = self._location
         segments = [file for file in self._files if file.kind != "base"]
         # A segment that does not fit into the chain could mislead the planner by its name alone, so it is read first.
-        suspects = {file for pair in pairwise(segments) if pair[1].first < pair[0].end for file in pair}
+        overlapping = set()
+        for earlier, later in pairwise(segments):
+            if later.first < earlier.end:
+                overlapping |= {earlier, later}
+
         for file in self._files.copy():
             if file.name in manifest.foreign:
                 self._ignore(file, f"{location.describe(file.name)} is not from the archived cluster's history")
-            elif not versions[file].size_bytes:
+            elif not self._versions[file].size_bytes:
                 self._ignore(file, f"{location.describe(file.name)} is empty")
-            elif file.kind != "base" and (file in suspects or file.end > manifest.end):
+            elif file.kind != "base" and (file in overlapping or file.end > manifest.end):
                 try:
                     read_segment(location, file, manifest.cluster_id)
                 except UnusableBackup as error:
@@ -354,14 +366,10 @@ class Archive:
         """Restore each base in a temporary directory and replay it up to the next base. Warn of files that fail."""
         replayed = set()
         while True:
-            plans = [
-                tuple(file for file in span.files_from(base) if later is None or file.first <= later.end)
-                for span in self.planner().spans
-                for base, later in pairwise([*span.bases, None])
-                if base is not None
-            ]
-            if (files := next((plan for plan in plans if plan not in replayed), None)) is None:
+            remaining = [plan for plan in self._plans_between_bases() if plan not in replayed]
+            if not remaining:
                 return
+            files = remaining[0]
             replayed.add(files)
             try:
                 with temporary_file() as data_dir:
@@ -370,6 +378,13 @@ class Archive:
                 self._ignore(error.file, str(error))
             except _Unreplayable as error:
                 self._warn(str(error))
+
+    def _plans_between_bases(self) -> Iterator[tuple[File, ...]]:
+        """Yield each base with its segments up to the next base, or to the end of its span."""
+        for span in self.planner().spans:
+            for base, later in pairwise(span.bases):
+                yield tuple(file for file in span.files_from(base) if file.first <= later.end)
+            yield tuple(span.files_from(span.bases[-1]))
 
     def _check_history(self, base: File, store: Store) -> None:
         """Raise `UnusableBackup` if the nearest intact segment is from another history. A base names no cluster."""
@@ -383,6 +398,11 @@ class Archive:
                 raise UnusableBackup(f"{self._location.describe(base.name)} is not from the archived cluster's history")
             return
 
+    def _check_state_hash(self, store: Store, segment: LogReadResponse, *, base: File, file: File) -> None:
+        if store.state_hash != segment.state_hash:
+            names = f"{file.name} on {self._location.describe(base.name)}"
+            raise UnusableBackup(f"replaying up to {names} does not give the cluster's state hash")
+
     def _build(
         self,
         files: Sequence[File],
@@ -391,6 +411,7 @@ class Archive:
         progress: Callable[[int, int], None],
         options: dict[str, Any],
     ) -> RestoreSummary:
+        """Restore the base `files[0]` and replay the other files on it. `_UnusableFile` names the file at fault."""
         base = files[0]
         location = self._location
         revision, time_ms = (None, _unix_ms(to)) if isinstance(to, datetime) else (to, inf)
@@ -398,12 +419,29 @@ class Archive:
         earlier_end = max((file.end for file in files if file.time_ms <= time_ms), default=0)
         suspect = base  # the file to blame for an error
 
+        def apply_segment(store: Store, file: File, segment: LogReadResponse, epoch: int) -> int:
+            """Apply a segment's slots up to `to`. Return the epoch of the newest configuration."""
+            for encoded in segment.values[store.applied_end - file.first :]:
+                is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
+                if is_later or store.revision == revision:
+                    break
+                try:
+                    epoch = _apply(store, encoded, epoch, revision)
+                except UnknownCommand as error:
+                    raise _Unreplayable(
+                        f"{location.describe(file.name)} is intact, but {error.problem}; restore with "
+                        f"--to {store.revision}, from a later base, or with the release that wrote it"
+                    ) from error
+                _collect_garbage(store)
+            return epoch
+
         def replay(store: Store) -> None:
             nonlocal suspect
             check_base_name(
                 location, base, end=store.applied_end, revision=store.revision, time_ms=store.stamps.time_ms
             )
             self._check_history(base, store)
+
             epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
             is_base_confirmed = False
             read = partial(read_segment, location, cluster_id=self._manifest.cluster_id)
@@ -411,30 +449,18 @@ class Archive:
             for done, file in enumerate(files[1:], 1):
                 suspect = file
                 segment = next(segments)
+                # Until a state hash has matched, a mismatch may be the fault of the base.
                 suspect = file if is_base_confirmed else base
-                for encoded in segment.values[store.applied_end - file.first :]:
-                    is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
-                    if is_later or store.revision == revision:
-                        break
-                    try:
-                        epoch = _apply(store, encoded, epoch, revision)
-                    except UnknownCommand as error:
-                        raise _Unreplayable(
-                            f"{location.describe(file.name)} is intact, but {error.problem}; restore with "
-                            f"--to {store.revision}, from a later base, or with the release that wrote it"
-                        ) from error
-                    # Collect garbage as a node does, so that the restore needs no more disk space than a node.
-                    while store.collect_garbage(rows_max=_GARBAGE_ROWS):
-                        pass
+                epoch = apply_segment(store, file, segment, epoch)
                 store.commit_to_sqlite(NOTHING_UNLOGGED)
+
                 if store.applied_end == segment.applied_end and store.revision != revision:
-                    if store.state_hash != segment.state_hash:
-                        names = f"{file.name} on {location.describe(base.name)}"
-                        raise UnusableBackup(f"replaying up to {names} does not give the cluster's state hash")
+                    self._check_state_hash(store, segment, base=base, file=file)
                     is_base_confirmed = True
                 progress(done, len(files) - 1)
                 if store.applied_end < file.end:
                     break
+
             if revision not in (None, store.revision):
                 raise AdminError(f"revision {revision} is inside an indivisible command; use revision {store.revision}")
             store.checkpoint()
@@ -451,6 +477,12 @@ class Archive:
             raise _UnusableFile(suspect, error) from error
         except PrereleaseData:
             raise PrereleaseData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
+
+
+def _collect_garbage(store: Store) -> None:
+    """Delete compacted rows as a node does, so that a restore needs no more disk space than a node."""
+    while store.collect_garbage(rows_max=_GARBAGE_ROWS):
+        pass
 
 
 def _unix_ms(time: datetime) -> int:
@@ -501,7 +533,8 @@ class _BatchUpTo:
         """Yield `entry`, split if necessary so that applying can stop after `revisions` more revisions."""
         if len(entry.put_batch.keys) > revisions:
             yield from split_entry(entry)
-        elif len(entry.update_leases.expire) > revisions:  # it has no session, so the parts are not taken for retries
+        elif len(entry.update_leases.expire) > revisions:
+            # Such an entry has no session, so its parts are not mistaken for retries of each other.
             yield Entry(principal=entry.principal, update_leases={"renew": entry.update_leases.renew})
             for lease_id in entry.update_leases.expire:
                 yield Entry(principal=entry.principal, update_leases={"expire": [lease_id]})

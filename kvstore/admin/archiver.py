@@ -92,6 +92,12 @@ class _Tip(NamedTuple):
     file: File
     page: LogReadResponse
 
+    def contradicts(self, present: LogReadResponse) -> bool:
+        """Return whether the cluster, as of the page `present`, has another history than the archived log."""
+        if not _is_in_history(self.file.end, runs_of(self.page), present):
+            return True
+        return self.page.applied_end == present.applied_end and self.page.state_hash != present.state_hash
+
 
 class Archiver(Collector):
     """Keeps an archive up to date, and provides its metrics.
@@ -171,7 +177,8 @@ class Archiver(Collector):
             while not self.follow():
                 pass
             was_due = self.reconcile().due
-            if failed := self.maintain() - {"prune"}:
+            failed = self.maintain() - {"prune"}
+            if failed:
                 raise AdminError(f"the {min(failed)} failed")
             if "base" not in was_due:
                 break
@@ -187,14 +194,19 @@ class Archiver(Collector):
                 return True
 
         running: dict[object, Future[object]] = {}
+
+        def run_in_background(step: Callable[[], object], *, is_due: bool) -> None:
+            if step in running and running[step].done():
+                running.pop(step).result()  # raises an error that `attempt` does not retry
+            if is_due and step not in running:
+                running[step] = start_in_own_thread(attempt, step)
+
         while not stop.is_set():
             began = self._clock()
             should_wait = attempt(self.follow)
-            for step, is_due in ((self.reconcile, began >= self._reconcile_at), (self.maintain, self.report.due)):
-                if step in running and running[step].done():
-                    running.pop(step).result()
-                if is_due and step not in running:
-                    running[step] = start_in_own_thread(attempt, step)
+            has_due_jobs = bool(self.report.due)
+            run_in_background(self.reconcile, is_due=began >= self._reconcile_at)
+            run_in_background(self.maintain, is_due=has_due_jobs)
             if should_wait:
                 stop.wait(began + self._interval_s - self._clock())
 
@@ -227,25 +239,33 @@ class Archiver(Collector):
             if stored is None:
                 logger.warning("%s", describe_lost_manifest(self._location))
             self._manifest = self._manifest._replace(cluster_id=self._tip.page.header.cluster_id)
+
         cluster_id = self._read_log(_PRESENT).header.cluster_id
         if stored is not None and stored.owner:
             self._wait_for_takeover(stored, stop)
-        with suppress(StorageUnavailable):
-            for name in self._location.unfinished_files():
-                if name.startswith(MANIFEST) or name[:16].isdigit():
-                    self._location.delete(name)
+        self._delete_unfinished_files()
+
         owner = f"{socket.gethostname()}/{secrets.token_hex(4)}"
         self._claimed_at_renewal = self._manifest.renewals + 1
         self._manifest = self._manifest._replace(cluster_id=cluster_id, owner=owner, renewals=self._claimed_at_renewal)
         self._manifest.write(self._location)
+
+    def _delete_unfinished_files(self) -> None:
+        with suppress(StorageUnavailable):
+            for name in self._location.unfinished_files():
+                is_archive_file = name.startswith(MANIFEST) or name[:16].isdigit()
+                if is_archive_file:
+                    self._location.delete(name)
 
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
         """Return the newest intact segment or start file, or None if there is none.
 
         Recent files are listed first: while days of files were being listed, the cluster could truncate its log.
         """
-        for first_slot in sorted({0, *(max(manifest.end - slots, 0) for slots in _RECENT_SLOTS)}, reverse=True):
-            for file in sorted(list_files(self._location, first_slot), key=lambda file: -file.end):
+        recent_slots = {max(manifest.end - count, 0) for count in _RECENT_SLOTS}
+        for first_slot in sorted(recent_slots | {0}, reverse=True):
+            files = list_files(self._location, first_slot)
+            for file in sorted(files, key=lambda file: -file.end):
                 if first_slot and file.end < manifest.end:
                     break
                 if file.kind != "base" and file.name not in manifest.foreign:
@@ -306,13 +326,11 @@ class Archiver(Collector):
         manifest = self._manifest
         page = self._client.maintenance.read_log(first_slot)
         self._check_cluster(manifest.cluster_id, page.header.cluster_id)
-        has_diverged = tip is not None and (
-            not _is_in_history(tip.file.end, runs_of(tip.page), page)
-            or (tip.page.applied_end == page.applied_end and tip.page.state_hash != page.state_hash)
-        )
+        has_diverged = tip is not None and tip.contradicts(page)
         if has_diverged or manifest.end > page.applied_end:
+            extent = f" up to {tip.file.moment}" if tip else ""
             raise AdminError(
-                f"{self._location.url} has writes{f' up to {tip.file.moment}' if tip else ''} that the cluster, now at "
+                f"{self._location.url} has writes{extent} that the cluster, now at "
                 f"revision {page.header.revision}, has lost: was its disk reverted to a copy? Restore the archive to "
                 "get them back, or use another URL to archive the cluster as it is"
             )
@@ -333,34 +351,44 @@ class Archiver(Collector):
         return is_current
 
     def _copy_log(self) -> _Tip:
-        last = None if self._tip is None else self._tip.file
+        """Write the slots after the tip as one segment, and return the new tip."""
+        if self._tip is None:
+            return self._write_start(self._read_log(_PRESENT))
+
+        last = self._tip.file
+        first = last.end
         segment = LogReadResponse()
         size_bytes = 0
-        first = _PRESENT if last is None else last.end
         while True:
             page = self._read_log(first + len(segment.values))
-            if last is None or (page.is_truncated and not segment.values):
-                if last is not None:
-                    logger.error("gap after %s: all nodes have truncated their logs; taking a new base", last.moment)
-                    self._reconcile_at = -inf
-                end = page.applied_end
-                start = File(end, end, page.header.revision, page.time_ms, "start")
-                self._write(start, page)
-                return _Tip(start, page)
+            if page.is_truncated and not segment.values:
+                logger.error("gap after %s: all nodes have truncated their logs; taking a new base", last.moment)
+                self._reconcile_at = -inf
+                return self._write_start(page)
             segment.ClearField("runs")
             segment.MergeFrom(page)
             size_bytes += page.ByteSize()
             end = first + len(segment.values)
             if end >= page.applied_end or size_bytes >= _SEGMENT_BYTES or not page.values:
                 break
+
         if not segment.values:
             return _Tip(last, page)
         if end >= page.applied_end:
             file = File(first, end, page.header.revision, page.time_ms, "log")
         else:
-            file = File(first, end, last.revision, max(last.time_ms, *map(batch_time_ms, segment.values)), "log")
+            # The page's revision and time belong to the end of the log, which this segment does not reach.
+            time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
+            file = File(first, end, last.revision, time_ms, "log")
         self._write(file, segment)
         return _Tip(file, page)  # not `segment`, which would then stay in memory while the next one is built
+
+    def _write_start(self, present: LogReadResponse) -> _Tip:
+        """Record that copying begins at the current end of the log, and return the new tip."""
+        end = present.applied_end
+        start = File(end, end, present.header.revision, present.time_ms, "start")
+        self._write(start, present)
+        return _Tip(start, present)
 
     def _write(self, file: File, segment: LogReadResponse) -> None:
         run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
@@ -381,11 +409,15 @@ class Archiver(Collector):
             wait_s = _RECONCILE_MIN_S
             try:
                 report = self._survey()
-                wait_s = min(max(10 * (self._clock() - began), wait_s), _RECONCILE_MAX_S)  # a long listing is costly
+                took_s = self._clock() - began
+                wait_s = min(max(10 * took_s, _RECONCILE_MIN_S), _RECONCILE_MAX_S)  # a long listing is costly
             finally:
-                previous, self.report = self.report, report
+                previous = self.report
+                self.report = report
                 self._reconcile_at = min(self._reconcile_at, self._clock() + wait_s)
-            for problem in sorted({*report.problems} - {*previous.problems}):
+
+            new_problems = set(report.problems) - set(previous.problems)
+            for problem in sorted(new_problems):
                 logger.warning("%s", problem)
             if previous.is_whole and not report.is_whole:
                 logger.error("%s can no longer restore the latest state, and needs a new base", self._location.url)
@@ -407,10 +439,12 @@ class Archiver(Collector):
             # A write of the manifest has failed, or a delayed write has put an older manifest back. The files beyond
             # its end are still usable, but only their names tell a restore which times they cover.
             manifest = manifest._replace(end=written_end, time_ms=0)
+
         verdicts = self._read_back(versions, present, manifest)
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:
             self._renew(foreign=foreign)
+
         report = self._report_coverage(list(versions), verdicts, manifest, now_ms=present.time_ms)
         if report.oldest_kept is not None:
             expired = [file for file in _files_before(report.oldest_kept, versions) if file.name not in foreign]
@@ -430,16 +464,19 @@ class Archiver(Collector):
         verified = Planner(self._location.url, [file for file in usable if file in verdicts], manifest)
         span = verified.spans[-1] if verified.spans else None
         is_whole = span is not None and not span.missing
+        missing_segments = [each.missing for each in planner.spans if each.missing]
         return Report(
             span=span,
             is_whole=is_whole,
             gap_count=max(len(planner.spans) - 1, 0),
-            problems=(*problems.values(), *(each.missing for each in planner.spans if each.missing)),
+            problems=(*problems.values(), *missing_segments),
             oldest_kept=self._choose_oldest_kept(planner.bases, now_ms) if is_whole else None,
         )
 
     def _find_due_jobs(self, report: Report, new_bases: list[File], *, now_ms: int) -> frozenset[str]:
-        bases = [*new_bases, *report.span.bases] if report.span and report.is_whole else new_bases
+        bases = list(new_bases)
+        if report.span and report.is_whole:
+            bases += report.span.bases
         has_recent_base = any(-_CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
@@ -457,15 +494,20 @@ class Archiver(Collector):
         Each call reads one intact base further into the past than the previous call, so that a starting archiver can
         report without reading the whole archive.
         """
-        verdicts = {file: known for file, known in self._verdicts.items() if known.version == versions.get(file, ())}
+        verdicts = {
+            file: known
+            for file, known in self._verdicts.items()
+            if file in versions and known.version == versions[file]
+        }
         self._verdicts = verdicts  # so that what has been read is kept if the storage fails halfway
         oldest_read_end = min((base.end for base in _intact_bases(verdicts)), default=inf)
 
+        def judge(file: File) -> _Verdict:
+            return self._judge(present, file, versions[file])
+
         def read(files: Iterable[File]) -> None:
             unread = [file for file in files if file not in verdicts]
-            results = map_ahead(
-                lambda file: self._judge(present, file, versions[file]), unread, lambda file: versions[file].size_bytes
-            )
+            results = map_ahead(judge, unread, size_bytes=lambda file: versions[file].size_bytes)
             verdicts.update(zip(unread, results, strict=True))
 
         read(file for file, version in versions.items() if not version.size_bytes or file.name in manifest.foreign)
@@ -481,6 +523,7 @@ class Archiver(Collector):
         return verdicts
 
     def _judge(self, present: LogReadResponse, file: File, version: Version | None) -> _Verdict:
+        """Read a file back, and check that it is intact and belongs to the cluster's history."""
         self._check_running()
         try:
             if file.kind == "base":
@@ -498,7 +541,8 @@ class Archiver(Collector):
             return _Verdict(None, str(error), is_foreign=file.name in self._manifest.foreign)
         if _is_in_history(file.end, runs, present):
             return _Verdict(version)
-        return _Verdict(version, f"{self._location.describe(file.name)} is not from this cluster's history", True)
+        problem = f"{self._location.describe(file.name)} is not from this cluster's history"
+        return _Verdict(version, problem, is_foreign=True)
 
     def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:
         """Return the newest base that is at least `keep_s` old, or None if there is none.
@@ -511,7 +555,7 @@ class Archiver(Collector):
         age_ms = longest_ms = 0.0
         for later, base in pairwise([*bases[-1:], *reversed(bases)]):
             step_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
-            age_ms = age_ms + step_ms
+            age_ms += step_ms
             longest_ms = max(longest_ms, step_ms)
             if min(age_ms - longest_ms, now_ms - base.time_ms) >= self._keep_ms:
                 return base
@@ -549,17 +593,21 @@ class Archiver(Collector):
 
     def _prune(self) -> None:
         report = self.report
-        if (base := report.oldest_kept) is None:
+        base = report.oldest_kept
+        if base is None:
             return
         # Verify the base again: once the older files are deleted, no other base can restore the period after it.
-        if problem := self._judge(self._read_log(_PRESENT), base, None).problem:
+        verdict = self._judge(self._read_log(_PRESENT), base, None)
+        if verdict.problem:
             self._read_again([base])
-            raise UnusableBackup(problem)
+            raise UnusableBackup(verdict.problem)
+
         for file in report.expired:
             # Delete bases first, oldest first, so that a crash leaves none without its segments.
             if file.kind == "base":
                 self._delete(file)
-        list(map_ahead(self._delete, (file for file in report.expired if file.kind != "base")))
+        segments = (file for file in report.expired if file.kind != "base")
+        list(map_ahead(self._delete, segments))
 
     def _delete(self, file: File) -> None:
         self._check_running()

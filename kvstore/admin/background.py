@@ -19,13 +19,22 @@ def map_ahead(
 ) -> Generator[T, None, None]:
     """Like `map`, but start the next calls early, which hides the latency of object storage.
 
-    Up to `CONCURRENCY` calls, for items of 16 MiB in total, run or wait to be taken. A larger item has its turn alone.
+    At most `CONCURRENCY` calls are ahead of the consumer, for items of 16 MiB in total. A larger item runs alone.
     """
-    started: deque[tuple[Future[T], int]] = deque()
+    started: deque[tuple[Future[T], int]] = deque()  # each call, and the size of its item
+
+    def has_room_for(item_bytes: int) -> bool:
+        started_bytes = sum(size for _, size in started)
+        return len(started) < CONCURRENCY and started_bytes + item_bytes <= _AHEAD_BYTES_MAX
+
+    def take_oldest_result() -> T:
+        call, _ = started.popleft()
+        return call.result()
+
     for item in items:
-        size = size_bytes(item)
-        while started and (len(started) == CONCURRENCY or size + sum(each for _, each in started) > _AHEAD_BYTES_MAX):
-            yield started.popleft()[0].result()
-        started.append((start_in_own_thread(function, item), size))
+        item_bytes = size_bytes(item)
+        while started and not has_room_for(item_bytes):
+            yield take_oldest_result()
+        started.append((start_in_own_thread(function, item), item_bytes))
     while started:
-        yield started.popleft()[0].result()
+        yield take_oldest_result()

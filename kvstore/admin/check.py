@@ -1,6 +1,6 @@
 """Read-only verification of a data directory or a backup, for `kv-admin check`.
 
-The log is verified on a copy, because SQLite would checkpoint the original, and so change a corrupt one. A copy taken
+The log is verified on a copy, because opening the original would checkpoint it, even if it is corrupt. A copy taken
 during a checkpoint can be inconsistent, so a failed verification is retried while the node is running.
 """
 
@@ -52,7 +52,7 @@ class CheckResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupStatus(CheckResult):
-    """What an intact backup holds. `hash` begins the state hash, as `check_state` reports it for a node."""
+    """A summary of an intact backup. `hash` is the prefix of the state hash that `check_state` also reports."""
 
     revision: int
     keys: int
@@ -103,17 +103,22 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
     with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
         for attempt in range(1, _COPY_ATTEMPTS + 1):
             copy = Path(scratch) / str(attempt)
-            copy.mkdir()
-            for name in _LOG_FILES:
-                if (data_dir / name).exists():
-                    (copy / name).write_bytes((data_dir / name).read_bytes())
-            with suppress(FileNotFoundError):  # the node may have crashed while moving its log to a new file
-                shutil.copyfile(pending_replacement(data_dir / "acceptor.db"), copy / "acceptor.db")
-                (copy / "acceptor.db-wal").unlink()
+            _copy_log(data_dir, copy)
             meta_or_error = _verify_copy(copy, data_dir)
             if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break
         yield copy / "acceptor.db", meta_or_error
+
+
+def _copy_log(data_dir: Path, copy: Path) -> None:
+    copy.mkdir()
+    for name in _LOG_FILES:
+        original = data_dir / name
+        if original.exists():
+            (copy / name).write_bytes(original.read_bytes())
+    with suppress(FileNotFoundError):  # the node may have crashed while moving its log to a new file
+        shutil.copyfile(pending_replacement(data_dir / "acceptor.db"), copy / "acceptor.db")
+        (copy / "acceptor.db-wal").unlink()
 
 
 @contextmanager
@@ -169,6 +174,7 @@ def check_state(
             integrity = CheckResult(name="SQLite integrity", ok=page_error is None, detail=page_error or "ok")
             if not integrity.ok:
                 return [integrity]
+
             verification = Verification()
             steps = count_steps(connection, rows_max=_ROWS_PER_STEP)
             for step in itertools.count(1):
@@ -183,6 +189,7 @@ def check_state(
         needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
         remedy = "; run kv-admin rebuild to fetch a copy from a peer" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
+
     summary = (
         f"applied index {counters.applied_end}, revision {counters.revision}, "
         f"hash {counters.state_hash[:16]}: all rows verified"
@@ -212,5 +219,8 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
 
 
 def _is_running(data_dir: Path) -> bool:
-    pid = (data_dir / "lock").read_text(errors="replace").strip() if (data_dir / "lock").exists() else ""
+    lock = data_dir / "lock"
+    if not lock.exists():
+        return False
+    pid = lock.read_text(errors="replace").strip()
     return pid.isdecimal() and 0 < int(pid) <= _PID_MAX and psutil.pid_exists(int(pid))

@@ -41,9 +41,9 @@ class Finding(NamedTuple):
 
 @dataclass(slots=True)
 class NodeReport:
-    """What one endpoint answered.
+    """The status and metrics of one endpoint.
 
-    `clock_offset_s` is the least by which the node's clock can differ from this machine's.
+    `clock_offset_s` is the smallest offset of the node's clock from this machine's that explains the time it reported.
     """
 
     endpoint: str
@@ -61,7 +61,8 @@ class NodeReport:
     @property
     def impairments(self) -> tuple[Impairment, ...]:
         """The impairments that the node's metrics report."""
-        active = {s.labels["reason"] for s in self.samples if s.name == "kvstore_impaired" and s.value}
+        samples = [sample for sample in self.samples if sample.name == "kvstore_impaired"]
+        active = {sample.labels["reason"] for sample in samples if sample.value}
         return tuple(each for each in Impairment if each.name.lower() in active)
 
 
@@ -72,9 +73,11 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
         report.error = status.error.message or status.error.code.phrase
         return report
     opener = build_opener(ProxyHandler({}), HTTPSHandler(context=tls))
+
+    scheme = "https" if tls else "http"
     sent_at = time.time()
     try:
-        with opener.open(f"{'https' if tls else 'http'}://{status.endpoint}/metrics", timeout=timeout_s) as response:
+        with opener.open(f"{scheme}://{status.endpoint}/metrics", timeout=timeout_s) as response:
             families = list(text_string_to_metric_families(response.read().decode()))
     except BadStatusLine:  # the client has found the client port by itself, which plain HTTP cannot do
         report.error = "cannot read /metrics: no HTTP response; this may be a peer port, not a client port"
@@ -82,9 +85,14 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     except (OSError, HTTPException, ValueError) as error:
         report.error = f"cannot read /metrics: {error}"
         return report
-    report.samples = [sample for family in families if "caller" not in family.name for sample in family.samples]
+
+    for family in families:
+        if "caller" not in family.name:
+            report.samples += family.samples
     if node_time := report.value("kvstore_time_seconds"):
-        report.clock_offset_s = node_time - min(max(node_time, sent_at), time.time())
+        # The node read its clock at some moment during the request.
+        nearest_local_time = min(max(node_time, sent_at), time.time())
+        report.clock_offset_s = node_time - nearest_local_time
     return report
 
 
@@ -101,14 +109,16 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
             yield Finding(f"{flag} differs: {_list_by_node(values)}", "restart the nodes in turn with the same value")
     yield from _check_peer_tls(nodes, settings.get("--peer-tls-mode", {}))
     for node in nodes:
-        yield from (found._replace(problem=f"{node.endpoint}: {found.problem}") for found in _diagnose_node(node))
+        for finding in _diagnose_node(node):
+            yield finding._replace(problem=f"{node.endpoint}: {finding.problem}")
 
 
 def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     voters = [member for member in members if member.role in ("leader", "voter")]
     not_voting = {node.member_id for node in nodes if not judge(node.impairments).votes}
     working = [voter for voter in voters if voter.is_reachable is not False and voter.member_id not in not_voting]
-    if voters and len(working) <= len(voters) // 2 + 1:
+    quorum_size = len(voters) // 2 + 1
+    if voters and len(working) <= quorum_size:
         yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
     for member in members:
         if member.is_reachable is False:
@@ -135,7 +145,8 @@ def _settings_by_flag(nodes: Sequence[NodeReport]) -> dict[str, dict[int, str]]:
 
 
 def _check_peer_tls(nodes: Sequence[NodeReport], modes: dict[int, str]) -> Iterator[Finding]:
-    if optional := {node: mode for node, mode in modes.items() if mode in ("allow", "prefer")}:
+    optional = {node: mode for node, mode in modes.items() if mode in ("allow", "prefer")}
+    if optional:
         yield Finding(
             f"peers are not authenticated: --peer-tls-mode is {_list_by_node(optional)}",
             "move all nodes to prefer, and then to require",
@@ -154,8 +165,11 @@ def describe_largest_prefixes(client: Client) -> str:
         largest = client.maintenance.usage()[:3]
     except KvError as error:
         return f"to see which keys take the space, run kv-client usage as root, with a long --timeout ({error})"
-    lines = (f"{to_printable(u.prefix)}: {u.live_bytes:,} bytes live, {u.history_bytes:,} of history" for u in largest)
-    return "\n  ".join(("the largest prefixes, which kv-client usage PREFIX breaks down:", *lines))
+    lines = ["the largest prefixes, which kv-client usage PREFIX breaks down:"]
+    for usage in largest:
+        prefix = to_printable(usage.prefix)
+        lines.append(f"{prefix}: {usage.live_bytes:,} bytes live, {usage.history_bytes:,} of history")
+    return "\n  ".join(lines)
 
 
 def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
@@ -163,7 +177,8 @@ def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
     by_slot: dict[int, dict[int, str]] = defaultdict(dict)
     for node in nodes:
         if state_hash := int(node.value("kvstore_state_hash")):
-            by_slot[int(node.value("etcd_server_proposals_applied_total"))][node.member_id] = f"{state_hash:08x}"
+            slot = int(node.value("etcd_server_proposals_applied_total"))
+            by_slot[slot][node.member_id] = f"{state_hash:08x}"
     for slot, hashes in by_slot.items():
         if len(set(hashes.values())) > 1:
             yield Finding(
@@ -195,12 +210,22 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
         yield Finding(problem, "remove the cause that the node's log names, and it returns by itself")
     if abs(node.clock_offset_s) > _CLOCK_OFFSET_MAX_S:
         yield Finding(f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both")
+    yield from _diagnose_sync_latency(node)
+    yield from _diagnose_quotas(node)
+    yield from _diagnose_volume(node)
+    yield from _diagnose_alarms_and_certificates(node)
+
+
+def _diagnose_sync_latency(node: NodeReport) -> Iterator[Finding]:
     syncs = node.value("etcd_disk_wal_fsync_duration_seconds_count")
     mean_s = node.value("etcd_disk_wal_fsync_duration_seconds_sum") / syncs if syncs else 0.0
     if mean_s > _SYNC_MEAN_MAX_S:
         yield Finding(
             f"a log sync takes {mean_s * 1000:.0f} ms on average", "give the data directory an SSD of its own"
         )
+
+
+def _diagnose_quotas(node: NodeReport) -> Iterator[Finding]:
     for name, used, quota, flag in (
         ("database", "kvstore_required_size_bytes", "etcd_server_quota_backend_bytes", "--quota-backend-bytes"),
         ("key index", "kvstore_index_size_bytes", "kvstore_index_quota_bytes", "--quota-index-bytes"),
@@ -208,7 +233,9 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
         if node.value(used) > _QUOTA_FRACTION_MAX * node.value(quota):
             problem = f"the {name} is at {node.value(used) / node.value(quota):.0%} of its quota"
             yield Finding(problem, f"delete keys and compact, or raise {flag}", is_about_space=True)
-    yield from _diagnose_volume(node)
+
+
+def _diagnose_alarms_and_certificates(node: NodeReport) -> Iterator[Finding]:
     for sample in node.samples:
         labels = sample.labels
         left_s = sample.value - time.time()
@@ -223,14 +250,15 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
 def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:
     """Find a volume that is nearly full, or too small for what the store holds.
 
-    The volume is not compared with the quota, because most stores stay far below theirs.
+    The volume is not compared with the quota, because most stores stay far below their quota.
     """
     free_bytes = node.value("kvstore_disk_free_bytes")
     volume_bytes = free_bytes + node.value("etcd_mvcc_db_total_size_in_bytes") + node.value("kvstore_log_size_bytes")
     quota_bytes = node.value("etcd_server_quota_backend_bytes")
     used_bytes = int(min(node.value("etcd_mvcc_db_total_size_in_use_in_bytes"), quota_bytes))
     is_too_small = used_bytes > 0 and volume_bytes < _VOLUME_FRACTION_MIN * advised_volume_bytes(used_bytes)
-    if is_too_small or free_bytes < 2 * node.value("kvstore_disk_free_min_bytes"):
+    is_nearly_full = free_bytes < 2 * node.value("kvstore_disk_free_min_bytes")
+    if is_too_small or is_nearly_full:
         problem = f"it has only {volume_bytes / 2**20:.0f} MiB of disk space, with {free_bytes / 2**20:.0f} MiB free"
         remedy = "free space, or enlarge the volume"
         if quota_bytes < inf:

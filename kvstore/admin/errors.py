@@ -8,7 +8,7 @@ class AdminError(Exception):
 
 
 class UnusableBackup(AdminError):
-    """A backup or a file of an archive is damaged, or is not what it should be. Another one may do."""
+    """A backup or a file of an archive is missing, damaged or the wrong file. Another backup may still be usable."""
 
 
 def require_file(data_dir: Path, name: str) -> Path:

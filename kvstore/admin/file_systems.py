@@ -1,4 +1,4 @@
-"""The interface of a place for backups, and its implementations for fsspec and local directories. S3 has its own."""
+"""`Directory`, the interface to backup storage, implemented for fsspec and local disks. See also `kvstore.admin.s3`."""
 
 import os
 import secrets
@@ -19,7 +19,7 @@ T = TypeVar("T")
 Transferred: TypeAlias = Callable[[int, int | None], None]
 """Receives the bytes that have been transferred, and the total if it is known."""
 
-_TAG_KEYS: Final = ("mtime", "ETag", "etag")  # each library has some of them
+_TAG_KEYS: Final = ("mtime", "ETag", "etag")  # fields of a listing that change with a file; they vary by file system
 
 
 class Retry(Protocol):
@@ -42,7 +42,7 @@ class Directory(Protocol):
         """Return the contents of a small file."""
 
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
-        """Return a local path with a file's contents: its own, or else `copy`."""
+        """Return the path of the file itself if it is local. Otherwise download it to `copy` and return that path."""
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
         """Create or replace a file, which appears only when it is complete and durable."""
@@ -63,7 +63,8 @@ class FsspecDirectory:
         for info in retry(self._list):
             name = info["name"].rpartition("/")[2]
             if info["type"] == "file" and name > after:
-                yield name, info["size"], " ".join(str(info.get(key)) for key in _TAG_KEYS)
+                tag = " ".join(str(info.get(key)) for key in _TAG_KEYS)
+                yield name, info["size"], tag
 
     def _list(self) -> list[dict[str, Any]]:
         return list(self._file_system.ls(self._root, detail=True))
@@ -77,12 +78,12 @@ class FsspecDirectory:
         return bytes(retry(partial(self._file_system.cat_file, f"{self._root}/{name}")))
 
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
-        """Download a file. A failure starts it again."""
+        """Download a file. A retry starts from the first byte."""
         retry(lambda: self._file_system.get_file(f"{self._root}/{name}", str(copy), callback=_Callback(progress)))
         return copy
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
-        """Upload a file. A failure starts it again."""
+        """Upload a file. A retry starts from the first byte."""
         path = f"{self._root}/{name}"
         if isinstance(content, bytes):
             retry(partial(self._file_system.pipe_file, path, content))

@@ -61,7 +61,7 @@ _PUT: Final = "INSERT OR REPLACE INTO pairs VALUES (?, ?, ?, ?, ?, ?)"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImportSummary:
-    """What a backup of etcd holds. `source_changed` is whether etcd's keys changed while the import ran."""
+    """The contents of a backup of etcd. `source_changed` is whether etcd's keys changed while the import ran."""
 
     revision: int
     keys: int
@@ -117,6 +117,7 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
         is_enabled = source.auth.status().enabled
     except Unsupported:  # etcd 3.4 lacks this call; assume that authentication is on if a root user allows it
         is_enabled = ROOT in users.get(ROOT, ())
+
     commands = []
     for role in roles:
         commands.append(AuthCommand(role_add={"name": role}))
@@ -128,6 +129,7 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
         commands += [AuthCommand(user_grant_role={"user": user, "role": role}) for role in granted]
     if is_enabled:
         commands.append(AuthCommand(enable={}))
+
     with closing(open_state(state_db)) as connection:
         Store(connection).import_auth(commands)
     return is_enabled
@@ -165,6 +167,7 @@ def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[Key
         end = None if keys.range_end == NO_END else keys.range_end
         page = source.range(keys.key, end, limit=limit)
         yield keys, page
+
         pager.advance(page)
         if end is None:
             total = done + page.count
@@ -210,7 +213,8 @@ def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -
     leases = []
     for done, lease_id in enumerate(ids, start=1):
         status = source.get_lease(lease_id)
-        leases.append(Lease(lease_id, max(TTL_MIN_S, 0 if status is None else status.granted_ttl_s)))
+        granted_ttl_s = 0 if status is None else status.granted_ttl_s
+        leases.append(Lease(lease_id, max(TTL_MIN_S, granted_ttl_s)))
         progress("copying leases", done, len(ids))
     return leases
 
@@ -227,14 +231,16 @@ def _build_state(
                 progress(stage, done, keys)
             yield rpc.KeyValue(**dict(zip(_COLUMNS, row, strict=True)))
 
+    def matches_copy(store: Store) -> bool:
+        count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
+        if (store.revision, count, store.leases.all()) != (revision, keys, leases):
+            return False
+        return all((pair.key, *store.get(pair.key)) == _row(pair) for pair in pairs("verifying the backup"))
+
     with closing(open_state(state_db)) as connection:
         Store(connection).import_keys(pairs("writing"), leases, revision, time_ms=time.time_ns() // 1_000_000)
     with closing(open_state(state_db)) as connection:
-        store = Store(connection)
-        count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
-        if (store.revision, count, store.leases.all()) != (revision, keys, leases) or any(
-            (pair.key, *store.get(pair.key)) != _row(pair) for pair in pairs("verifying the backup")
-        ):
+        if not matches_copy(Store(connection)):
             raise AdminError("the backup differs from the keys that were copied; check this disk and retry")
     return keys
 

@@ -106,7 +106,9 @@ def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> Log
     first = None
     sequence = _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):
-        while (row := _fetch_row(connection, _PREVIOUS, sequence)) and last < row.sequence < sequence:
+        while row := _fetch_row(connection, _PREVIOUS, sequence):
+            if not last < row.sequence < sequence:
+                break
             first = row
             sequence = row.sequence
     return first
@@ -146,7 +148,7 @@ def _format_value(value: Value) -> dict[str, Any]:
 
 
 def _format_payload(data: bytes) -> dict[str, Any]:
-    """Decode the server's commands. Other users of the Paxos library have their own, which are shown as they are."""
+    """Decode a batch of the server's commands. A payload from another user of the Paxos library is shown undecoded."""
     with suppress(DecodeError):
         batch = decode_batch(data)
         # Other bytes may parse too, as unknown fields.
@@ -157,14 +159,15 @@ def _format_payload(data: bytes) -> dict[str, Any]:
 
 def _to_json(content: Any) -> Any:
     if isinstance(content, Message):
-        fields = {field.name: value for field, value in content.ListFields()}
-        return {
-            key: "redacted" if "password" in key.lower() and isinstance(value, str) else _to_json(value)
-            for key, value in fields.items()
-        }
+        fields = {}
+        for field, value in content.ListFields():
+            is_password = "password" in field.name.lower() and isinstance(value, str)
+            fields[field.name] = "redacted" if is_password else _to_json(value)
+        return fields
     if isinstance(content, bytes):
         text = content.decode("utf-8", errors="replace")
-        return text if text.isprintable() and "\ufffd" not in text else f"0x{content.hex()}"
+        is_text = text.isprintable() and "\ufffd" not in text
+        return text if is_text else f"0x{content.hex()}"
     if isinstance(content, int | str | float):
         return content
     return [_to_json(item) for item in content]

@@ -36,11 +36,13 @@ PATIENCE_S = 120.0  # how long a request is repeated
 _RETRY_MIN_S = 0.1
 _RETRY_MAX_S = 2.0
 _WARNING_INTERVAL_S: Final = 10.0
-# Waiting does not help with these. botocore's are given by name, since it is optional.
+# Retrying does not help with these errors. Those of botocore are listed by name, because it is an optional dependency.
 _REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, NotImplementedError, ImportError)
 _REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
 _REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
+# Matches a URL's password, between a colon and an @, and its query.
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
+_WORD: Final = re.compile(r"[^\W_]+")
 
 
 class StorageUnavailable(AdminError):
@@ -52,7 +54,7 @@ class StorageRefused(StorageUnavailable):
 
 
 class Version(NamedTuple):
-    """What a listing tells about a file. It changes when the file is written."""
+    """A file's size and tag, as a listing gives them. The version changes when the file is written."""
 
     size_bytes: int
     tag: str
@@ -65,8 +67,8 @@ class Location:
     `PATIENCE_S`, and then methods raise `StorageUnavailable`.
 
     Args:
-        warn: Is told every few seconds while requests are being repeated.
-        progress: Is told about listings, and about transfers of large files.
+        warn: Called every few seconds while requests are being repeated.
+        progress: Called during listings and transfers of large files.
         is_private: Create a local directory, and refuse one that another user has planted or can change, however the
             URL spells it. That is checked again at each access, since the directory may have been deleted meanwhile.
 
@@ -157,8 +159,10 @@ class Location:
             self._directory.delete(partial(self._retry, name), name)
 
     def unfinished_files(self) -> list[str]:
-        """List what interrupted writes have left behind. In object storage, they leave no file."""
-        return [name for name in self.versions() if name.endswith(".part")] if self._is_on_disk else []
+        """List the partial files of interrupted writes. Object storage never has any."""
+        if not self._is_on_disk:
+            return []
+        return [name for name in self.versions() if name.endswith(".part")]
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
         give_up_at = inf
@@ -180,11 +184,13 @@ class Location:
     def _is_refusal(self, error: Exception) -> bool:
         if self._is_on_disk or isinstance(error, _REFUSALS):
             return True
-        names = {type(error).__name__, type(error.__context__).__name__}
-        return getattr(error, "errno", None) in _REFUSAL_ERRNOS or not names.isdisjoint(_REFUSAL_NAMES)
+        if getattr(error, "errno", None) in _REFUSAL_ERRNOS:
+            return True
+        return any(type(each).__name__ in _REFUSAL_NAMES for each in (error, error.__context__))
 
     @contextmanager
     def _errors(self, name: str, *, copy: Path | None = None) -> Iterator[None]:
+        """Translate a storage library's errors about the file `name`. `copy` is the target of a download."""
         try:
             self._check_directory()
             yield
@@ -200,11 +206,14 @@ class Location:
         return f"cannot access {self.describe(name)}: {self._explain(error, name)}"
 
     def _explain(self, error: Exception, name: str = "") -> str:
-        """Describe a library's error, which may quote any part of the URL."""
-        found = "" if is_local(self._url) else " ".join(_SECRET.findall(f"{self._url}/{name}"))
-        words = set(re.findall(r"[^\W_]+", f"{found} {unquote(found)}".lower()))
-        text = f"{type(error).__name__}: {error}"
-        return re.sub(r"[^\W_]+", lambda word: "***" if word[0].lower() in words else word[0], text)
+        """Describe a library's error. It may quote any part of the URL, so each word of the URL's secrets is masked."""
+        secrets = "" if is_local(self._url) else " ".join(_SECRET.findall(f"{self._url}/{name}"))
+        secret_words = set(_WORD.findall(f"{secrets} {unquote(secrets)}".lower()))
+
+        def mask(word: re.Match[str]) -> str:
+            return "***" if word[0].lower() in secret_words else word[0]
+
+        return _WORD.sub(mask, f"{type(error).__name__}: {error}")
 
 
 def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str) -> Directory:
@@ -217,7 +226,9 @@ def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str)
 
 def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
     inner = getattr(files, "fs", None) or getattr(files, "sync_fs", None)
-    return isinstance(inner, LocalFileSystem) or (inner is not None and _wraps_local_files(inner))
+    if inner is None:
+        return False
+    return isinstance(inner, LocalFileSystem) or _wraps_local_files(inner)
 
 
 def hide_secrets(url: str) -> str:
@@ -242,16 +253,17 @@ def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
     """Yield a path to write to. If `target` is a URL or `-`, send the finished file there."""
     if is_local(target):
         yield Path(target)
-        return
-    location, name = (None, "") if target == "-" else _split(target, warn, progress)
-    with temporary_file() as path:
-        yield path
-        if location is not None:
-            location.write(name, path)
-        else:
+    elif target == "-":
+        with temporary_file() as path:
+            yield path
             with path.open("rb") as file:
                 shutil.copyfileobj(file, sys.stdout.buffer)
             sys.stdout.buffer.flush()
+    else:
+        location, name = _split(target, warn, progress)
+        with temporary_file() as path:
+            yield path
+            location.write(name, path)
 
 
 @contextmanager

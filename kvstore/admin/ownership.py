@@ -12,7 +12,7 @@ from kvstore.system.safe_paths import resolve_directory
 
 @contextmanager
 def keeping_owner(directory: Path) -> Iterator[None]:
-    """Give whatever root creates in `directory` to its owner, even if the block fails.
+    """Give the files that root creates in `directory` to the directory's owner, even if the block fails.
 
     A directory that does not exist yet goes to the owner of its nearest existing ancestor.
 
@@ -23,12 +23,15 @@ def keeping_owner(directory: Path) -> Iterator[None]:
         top = resolve_directory(directory)
     except OSError as error:
         raise AdminError(f"cannot use {directory}: {error.strerror}") from error
+
     while not top.parent.exists():
         top = top.parent
-    owner = (top if top.exists() else top.parent).stat()
+    nearest_existing = top if top.exists() else top.parent
+    owner = nearest_existing.stat()
     if os.geteuid() != 0 or owner.st_uid == 0:
         yield
         return
+
     existing = {os.fstat(fd).st_ino for fd in _open_files_of_root(top)}
     try:
         yield
@@ -50,7 +53,8 @@ def _open_files_of_root(top: Path) -> Iterator[int]:
                 fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
                 try:
                     status = os.fstat(fd)
-                    if status.st_uid == 0 and stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+                    is_plain_file = stat.S_ISREG(status.st_mode) and status.st_nlink == 1
+                    if status.st_uid == 0 and is_plain_file:
                         yield fd
                 finally:
                     os.close(fd)

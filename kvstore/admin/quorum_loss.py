@@ -43,7 +43,7 @@ _ARCHIVE: Final = "old-cluster"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SalvageSummary:
-    """What was read from a survivor.
+    """The result of reading a surviving node's data directory.
 
     Attributes:
         replayed_slots: Number of slots that were applied from its acceptor log.
@@ -124,7 +124,8 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
             epoch = value.epoch
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
         else:
-            store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
+            batch = decode_batch(value.data) if isinstance(value, Payload) else None
+            store.apply(store.applied_end, batch)
     return store.applied_end - first
 
 
@@ -149,6 +150,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
             node_id = read_node_id(data_dir)
             if node_id is None:
                 raise AdminError(f"{data_dir} has no readable node id; add --to-backup FILE, and restore that file")
+
             shutil.rmtree(scratch, ignore_errors=True)
             scratch.mkdir(mode=0o700)
             backup = scratch / "backup.db"
@@ -157,6 +159,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
             summary = restore(backup, staged)
             _create_log(staged, node_id, salvaged.configurations)
             confirm(node_id, salvaged, summary)
+
             (staged / _ARCHIVE).mkdir(mode=0o700)
             sync_directory(staged)
             staged.rename(directory.staged_new_cluster)
@@ -169,10 +172,15 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
 
 def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterConfiguration, ...]) -> None:
     """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
-    memberships = [(old, member) for old in configurations if (member := old.acceptor_id_of(node_id)) is not None]
+    memberships = []
+    for old in configurations:
+        member = old.acceptor_id_of(node_id)
+        if member is not None:
+            memberships.append((old, member))
     if not memberships:
         raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")
     old, member = memberships[-1]
+
     with closing(SqliteAcceptorLog.open(directory, node_id=node_id)) as log:
         cluster = ClusterInfo(
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),

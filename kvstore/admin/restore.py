@@ -3,8 +3,8 @@
 A backup is a snapshot (see `kvstore.peers.snapshot.stream`), padded and followed by its SHA-256, as
 `etcdctl snapshot save` downloads it. A copy of a stopped node's `state.db` can be restored too.
 
-Every node of a new cluster is restored from the same backup, and the cluster
-gets a new id when it bootstraps. `kvstore.state.restore` explains how the new cluster's first revision is chosen.
+Every node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
+`kvstore.state.restore` explains how the new cluster's first revision is chosen.
 """
 
 import hashlib
@@ -76,7 +76,7 @@ class BackupIdentity(NamedTuple):
     restored_from: str
 
     def continues(self, older: "BackupIdentity") -> bool:
-        """Return whether the same cluster is known to have passed through `older` on its way here."""
+        """Return whether `older` is known to be an earlier or equal state in this backup's history."""
         end = older.progress.applied_end
         is_same_history = last_run_below(self.runs, end) == last_run_below(older.runs, end)
         return is_same_history and end <= self.progress.applied_end and self.restored_from == older.restored_from
@@ -127,6 +127,7 @@ def restore(
         shutil.rmtree(leftover, ignore_errors=True)
     if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
         raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
+
     existed = data_dir.exists()
     directory = DataDirectory(data_dir)
     scratch = data_dir / f"{_SCRATCH_PREFIX}{secrets.token_hex(8)}"
@@ -139,6 +140,7 @@ def restore(
             _refuse_acceptor_log(connection, backup)
             _check_database(connection)
             _refuse_prerelease_state(connection, backup)
+
         with closing(open_state(incoming)) as connection:
             store = Store(connection)
             verify_rows(incoming)
@@ -150,12 +152,14 @@ def restore(
             summary = RestoreSummary(
                 revision=store.revision, keys=keys, sha256_prefix=sha256_prefix, state_hash=store.state_hash
             )
+
             options = _bump_revision(store, bump_revision)
             # Remove the data that belongs to the old cluster, such as its members.
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
             prepare_for_restore(
                 connection, origin=f"{sha256_prefix} {options}", bump_revision_at_start=bump_revision is None
             )
+
         with incoming.open("rb") as file:
             platform.fsync(file.fileno())
         incoming.rename(directory.state)
@@ -163,9 +167,7 @@ def restore(
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
     except _DAMAGE as error:
-        cause = error if isinstance(error, sqlite3.Error) else error.__cause__
-        is_disk = getattr(cause, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
-        if is_disk or isinstance(error, StateFull):  # another backup would fare no better
+        if _is_disk_failure(error):  # another backup would fare no better
             raise AdminError(f"cannot restore into {data_dir}: {error}") from error
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     finally:
@@ -174,6 +176,14 @@ def restore(
             with suppress(OSError):
                 data_dir.rmdir()  # fails unless it is empty
     return summary
+
+
+def _is_disk_failure(error: Exception) -> bool:
+    if isinstance(error, StateFull):
+        return True
+    cause = error if isinstance(error, sqlite3.Error) else error.__cause__
+    primary_code = getattr(cause, "sqlite_errorcode", 0) & 0xFF
+    return primary_code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
 
 
 def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
@@ -190,9 +200,8 @@ def _refuse_prerelease_state(connection: sqlite3.Connection, backup: Path) -> No
 
 def _check_cluster_version(store: Store) -> None:
     """Refuse the data of a later release. A restore drops the configurations, so no node could notice afterwards."""
-    version = max(
-        (ClusterConfiguration.of(each.configuration).version for each in load_configurations(store)), default=0
-    )
+    versions = [ClusterConfiguration.of(each.configuration).version for each in load_configurations(store)]
+    version = max(versions, default=0)
     if version > LATEST_CLUSTER_VERSION:
         raise AdminError(
             f"the backup needs cluster version {version}, but this release supports {LATEST_CLUSTER_VERSION}: "
@@ -204,7 +213,8 @@ def _bump_revision(store: Store, bump_revision: int | None) -> str:
     """Bump the revision if the operator gave an amount. Return the option as text."""
     if bump_revision is None:
         return "with a revision from the clock"
-    if bump_revision > (bump_max := _REVISION_MAX - store.revision):
+    bump_max = _REVISION_MAX - store.revision
+    if bump_revision > bump_max:
         raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
     if bump_revision:
         store.bump_revision_to(store.revision + bump_revision)
@@ -256,7 +266,11 @@ def _read_chunks(
     source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[int], None], *, trailer_bytes: int
 ) -> Iterator[bytes]:
     size = os.fstat(source.fileno()).st_size - trailer_bytes
-    while chunk := source.read(max(0, min(_CHUNK_BYTES, size - source.tell()))):
+    while True:
+        remaining_bytes = max(0, size - source.tell())
+        chunk = source.read(min(_CHUNK_BYTES, remaining_bytes))
+        if not chunk:
+            return
         digest.update(chunk)
         yield chunk
         progress(len(chunk))
@@ -275,14 +289,19 @@ def _read_frames(source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[
             yield frame
     if not decoder.has_ended:
         raise InvalidSnapshot("it is incomplete")
-    if (expected := source.read()) != digest.digest():
+    expected = source.read()
+    if expected != digest.digest():
         raise InvalidSnapshot(f"it is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
 
 
 def _check_database(connection: sqlite3.Connection) -> None:
-    """Raise `StateCorrupt` unless reading a database gives no more than the file holds. Rows could share pages."""
+    """Raise `StateCorrupt` unless an untrusted database is safe to read.
+
+    In a crafted file, rows could share pages, so that reading it would yield far more data than the file holds.
+    """
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
         raise StateCorrupt("it is empty")
     check_untrusted_schema(connection)
-    if (page_error := find_page_error(connection, with_indexes=True)) is not None:
+    page_error = find_page_error(connection, with_indexes=True)
+    if page_error is not None:
         raise StateCorrupt(page_error)

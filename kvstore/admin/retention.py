@@ -22,21 +22,25 @@ def prepare_backup_path(directory: Path) -> Path:
 def prune_backups(saved: Path, *, keep: int, warn: Callable[[str], None]) -> list[Path]:
     """Delete the oldest backups beside `saved` until `keep` remain, and return them.
 
-    Only intact backups from which `saved` descends are counted or deleted, so a cluster that came back empty or rolled
-    back never displaces what could repair it. They are ordered by their place in the log, since a clock can be wrong.
+    Only intact backups of earlier states in the history of `saved` are counted or deleted. A cluster that was emptied
+    or rolled back therefore never displaces the backups that could repair it. Backups are ordered by their position in
+    the log, since a clock can be wrong.
     """
     sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
     newest = verify_backup(saved)
     ancestors = []
     for path in sorted(set(saved.parent.glob(_PATTERN)) - {saved}):
         try:
-            if newest.continues(older := verify_backup(path)):
+            older = verify_backup(path)
+            if newest.continues(older):
                 ancestors.append((older.progress.applied_end, path))
             else:
                 warn(f"{path} is from another cluster, or from a history that this one has lost; it is never deleted")
         except (UnusableBackup, OSError) as error:
             warn(f"{error}; it is never deleted")
-    expired = [path for _, path in sorted(ancestors, reverse=True)[keep - 1 :]]
+
+    newest_first = [path for _, path in sorted(ancestors, reverse=True)]
+    expired = newest_first[keep - 1 :]  # `saved` is one of those kept
     for path in expired:
         path.unlink()
     return expired

@@ -48,7 +48,7 @@ class Bucket:
         self._files.connect()
         self._name, path, _ = self._files.split_path(root)
         self._prefix = f"{path}/" if path else ""
-        self._took_s: dict[int, float] = {}  # by the magnitude of the request's size
+        self._took_s: dict[int, float] = {}  # the last request's duration, by the order of magnitude of its size
 
     def files(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
         """Yield the name, size and ETag of each object directly below the prefix, by name."""
@@ -63,7 +63,8 @@ class Bucket:
         while True:
             page = retry(read_page)
             for each in page.get("Contents", ()):
-                if (name := each["Key"].removeprefix(self._prefix)) > after:  # a folder's marker has no name
+                name = each["Key"].removeprefix(self._prefix)
+                if name > after:  # this also skips a folder's marker object, whose name is empty
                     yield name, each["Size"], each.get("ETag", "")
             if not page["IsTruncated"]:
                 return
@@ -97,7 +98,8 @@ class Bucket:
                 if not start:
                     first.update(response)
                 elif response.get("ETag") != first.get("ETag") or "ContentRange" not in response:
-                    file.truncate(file.seek(0))
+                    file.seek(0)
+                    file.truncate()
                     raise ConnectionError("the object was replaced during the download")
                 while file.tell() < first["ContentLength"]:
                     try:
@@ -129,17 +131,19 @@ class Bucket:
         if size_bytes < 2 * _PART_BYTES:
             call("put_object", Body=file.read())
             return
+
+        part_bytes = max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))
         upload_id = call("create_multipart_upload")["UploadId"]
         parts: list[dict[str, Any]] = []
         try:
-            while part := file.read(max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))):
+            while part := file.read(part_bytes):
                 progress(file.tell() - len(part), size_bytes)
                 number = len(parts) + 1
                 response = call("upload_part", UploadId=upload_id, PartNumber=number, Body=part)
                 parts.append({"PartNumber": number, "ETag": response["ETag"]})
             try:
                 call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts})
-            except FileNotFoundError:  # the upload is gone, perhaps because an attempt whose answer was lost ended it
+            except FileNotFoundError:  # an earlier attempt may have completed the upload, and lost its answer
                 if call("head_object")["ContentLength"] != size_bytes:
                     raise
         except BaseException:
@@ -170,7 +174,9 @@ class Bucket:
     def _read_chunk(self, body: Any) -> bytes:
         """Return as much of a body as has arrived, so that the timeout ends only a download that stands still."""
         read = partial(sync, self._files.loop, body.read, _CHUNK_BYTES)
-        if not (chunk := _wait(read, TIMEOUT_MIN_S + _TIMEOUT_FACTOR * self._took_s.get(0, 0.0))):
+        timeout_s = TIMEOUT_MIN_S + _TIMEOUT_FACTOR * self._took_s.get(0, 0.0)
+        chunk = _wait(read, timeout_s)
+        if not chunk:
             raise ConnectionError("the response ended early")
         return bytes(chunk)
 
@@ -178,5 +184,5 @@ class Bucket:
 def _wait(request: Callable[..., T], timeout_s: float) -> T:
     try:
         return request(timeout=timeout_s)
-    except TimeoutError:  # fsspec's has no message
+    except TimeoutError:  # fsspec's error has no message
         raise TimeoutError(f"no answer in {timeout_s:.0f} s") from None

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from threading import Event
-from typing import Final, TextIO
+from typing import Any, Final, TextIO
 
 import click
 import sqlite_utils
@@ -79,7 +79,7 @@ def _join_endpoints(ctx: click.Context, _parameter: click.Parameter, endpoints: 
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
-    """Refuse an endpoint as the last argument. If the destination is forgotten, it would name a file after a node."""
+    """Refuse an endpoint as the destination, or a forgotten destination would create a file named after a node."""
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
         raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
     return destination
@@ -185,14 +185,17 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             # The cause may be a wrong password or address, so do not send the operator to recover from quorum loss.
             remedy = "resolve any findings below, then run this command again"
             findings = [Finding(f"cannot list the members: {error}", remedy), *diagnose(nodes, members)]
-        click.echo("\n".join(f"{each.problem}\n  remedy: {each.remedy}" for each in findings) or "no problems found")
+
+        report = "\n".join(f"{each.problem}\n  remedy: {each.remedy}" for each in findings)
+        click.echo(report or "no problems found")
         if any(each.is_about_space for each in findings):
             click.echo(describe_largest_prefixes(client))
+
     if bundle:
         contents = {
-            "findings": [each[:2] for each in findings],
-            "members": [*map(asdict, members)],
-            "nodes": [*map(asdict, nodes)],
+            "findings": [(finding.problem, finding.remedy) for finding in findings],
+            "members": [asdict(member) for member in members],
+            "nodes": [asdict(node) for node in nodes],
         }
         bundle.write(json.dumps(contents).replace("Infinity", "null"))
     click.get_current_context().exit(ExitCode.NEGATIVE_RESULT if findings else 0)
@@ -216,16 +219,24 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
         for record in dump_records(log, from_slot=from_slot, to_slot=to_slot):
             if output == "json":
                 click.echo(json.dumps(record))
-                continue
-            if "corruption" in record:
-                click.secho(f" CORRUPT  {record.pop('corruption')}", fg="red")
-            if not record:
-                continue  # the record is missing or unreadable
-            slot = f"slot {record.pop('slot')}: " if "slot" in record else ""
-            prefix = f"{record.pop('sequence'):>8}  {record.pop('kind'):<7}  {record.pop('ballot'):>7}  {slot}"
-            click.echo(prefix + " ".join(f"{name} {json.dumps(content)}" for name, content in record.items()))
+            else:
+                _print_record(record)
     if isinstance(metadata_or_error, Exception):
         raise NegativeResult(str(metadata_or_error))
+
+
+def _print_record(record: dict[str, Any]) -> None:
+    if "corruption" in record:
+        problem = record.pop("corruption")
+        click.secho(f" CORRUPT  {problem}", fg="red")
+    if not record:
+        return  # the record is missing or unreadable
+    sequence = record.pop("sequence")
+    kind = record.pop("kind")
+    ballot = record.pop("ballot")
+    slot = f"slot {record.pop('slot')}: " if "slot" in record else ""
+    contents = " ".join(f"{name} {json.dumps(content)}" for name, content in record.items())
+    click.echo(f"{sequence:>8}  {kind:<7}  {ballot:>7}  {slot}{contents}")
 
 
 @cli.command(epilog='\b\nExample:\n  kv-admin sql kv-data/1 "select * from current_keys limit 5"')
@@ -244,16 +255,22 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
         if shell is None:
             raise AdminError("there is no sqlite3 shell on the PATH; install one, or give a QUERY")
         os.execv(shell, [shell, "-readonly", "-header", "-column", str(state)])  # noqa: S606
+
     try:
         with contextlib.closing(sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             rows = list(sqlite_utils.Database(connection, execute_plugins=False).query(query))
     except sqlite3.Error as error:
         raise AdminError(f"{error}; the views are current_keys and history") from error
+
     if output == "json":
         click.echo(json.dumps(rows, default=lambda value: f"0x{value.hex()}"))
         return
-    cells = ([f"0x{cell.hex()}" if isinstance(cell, bytes) else str(cell) for cell in row.values()] for row in rows)
-    _print_rows(rows[0] if rows else (), cells, output)
+    columns = list(rows[0]) if rows else []
+    _print_rows(columns, map(_format_cells, rows), output)
+
+
+def _format_cells(row: dict[str, Any]) -> list[str]:
+    return [f"0x{cell.hex()}" if isinstance(cell, bytes) else str(cell) for cell in row.values()]
 
 
 @cli.command(
@@ -274,13 +291,16 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first of
     ENDPOINTS, by default $KV_ENDPOINTS, that can provide one. With authentication enabled, this needs the role root.
     """
-    if (is_local(path) and Path(path).is_dir()) != bool(keep):
+    is_directory = is_local(path) and Path(path).is_dir()
+    if is_directory != bool(keep):
         raise click.UsageError(
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
+    target = path
     if keep:
-        resolve_directory(Path(path))  # another user who had made it could delete or replace the backups
-    target = str(prepare_backup_path(Path(path))) if keep else path
+        resolve_directory(Path(path))  # refuses a directory in which another user could delete or replace the backups
+        target = str(prepare_backup_path(Path(path)))
+
     with (
         _activities() as progress,
         saving_to(target, _warn, progress) as backup,
@@ -289,11 +309,13 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress("downloading a snapshot", done, done + remaining)
         )
-    click.echo(
-        f"saved {size_bytes} bytes to {'standard output' if path == '-' else hide_secrets(target)}", err=path == "-"
-    )
-    for old in prune_backups(backup, keep=keep, warn=_warn) if keep else ():
-        click.echo(f"deleted {old}")
+
+    is_stdout = path == "-"
+    destination = "standard output" if is_stdout else hide_secrets(target)
+    click.echo(f"saved {size_bytes} bytes to {destination}", err=is_stdout)
+    if keep:
+        for old in prune_backups(backup, keep=keep, warn=_warn):
+            click.echo(f"deleted {old}")
 
 
 @cli.command(
@@ -331,13 +353,16 @@ def archive(
 
     `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
     """
-    click.get_current_context().with_resource(stderr_in_background())
+    context = click.get_current_context()
+    context.with_resource(stderr_in_background())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
     logger = logging.getLogger("kvstore.admin")
+
+    normal_stops = () if once else (KeyboardInterrupt,)  # a service runs until it is interrupted
     with (
         credentials.connect(Client, endpoints) as client,
-        contextlib.suppress(*() if once else (KeyboardInterrupt,)),  # the normal way to stop a service
+        contextlib.suppress(*normal_stops),
         _activities(logger.info) if once else contextlib.nullcontext(lambda *_: None) as progress,
     ):
         archiver = Archiver(
@@ -351,8 +376,8 @@ def archive(
         if metrics_port is not None:
             for collector in (archiver, DroppedLines()):
                 REGISTRY.register(collector)
-                click.get_current_context().call_on_close(partial(REGISTRY.unregister, collector))
-            click.get_current_context().with_resource(_serving_metrics(metrics_port))
+                context.call_on_close(partial(REGISTRY.unregister, collector))
+            context.with_resource(_serving_metrics(metrics_port))
         try:
             archiver.run(Event(), once=once)
         except PermissionDenied as error:
@@ -437,6 +462,7 @@ def import_etcd_command(
             backup,
             progress=lambda stage, done, total: progress.update(task, description=stage, completed=done, total=total),
         )
+
     if output == "json":
         click.echo(json.dumps(asdict(summary) | {"not_imported": NOT_IMPORTED}))
         return
@@ -492,6 +518,7 @@ def restore_command(
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
+
     last = None
     with _activities() as progress:
         location = None if source == "-" else Location(source, _warn, progress)
@@ -505,6 +532,7 @@ def restore_command(
         else:
             with fetched(source, _warn, progress) as backup:
                 summary = restore(backup, data_dir, bump_revision=bump_revision, progress=_reading(backup, progress))
+
     if last is not None and not isinstance(to, int):
         click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
     if bump_revision is None:
@@ -566,8 +594,10 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
     require_file(directory, "state.db")
     if password_file is None:
         password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
-    elif not (password := password_file.readline().rstrip("\r\n")):
-        raise AdminError("the first line of the password file is empty")
+    else:
+        password = password_file.readline().rstrip("\r\n")
+        if not password:
+            raise AdminError("the first line of the password file is empty")
     schedule_root_password_reset(directory, password)
     click.echo(f"restart the node in {directory} to set the new root password")
 
@@ -630,8 +660,8 @@ def _warn(text: str) -> None:
 
 
 def _warn_about_log(salvaged: SalvageSummary) -> None:
-    if (error := salvaged.log_error) is not None:
-        click.echo(f"warning: the acceptor log is unusable, so its unapplied writes are lost: {error}", err=True)
+    if salvaged.log_error is not None:
+        _warn(f"the acceptor log is unusable, so its unapplied writes are lost: {salvaged.log_error}")
 
 
 def _print_rows(columns: Iterable[str], rows: Iterable[Sequence[str]], output: str) -> None:

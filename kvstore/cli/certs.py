@@ -96,9 +96,11 @@ def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:
 @click.option("-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client.")
 def list_command(*, certs_dir: Path, output: str) -> None:
     """Show each certificate's name, hosts and date of expiry."""
-    rows = [
-        row for path in sorted(certs_dir.iterdir()) if path.suffix == ".crt" for row in _describe_certificates(path)
-    ]
+    rows = []
+    for path in sorted(certs_dir.iterdir()):
+        if path.suffix == ".crt":
+            rows += _describe_certificates(path)
+
     if output == "json":
         click.echo(json.dumps(rows))
         return
@@ -116,10 +118,12 @@ def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
     """Parse and validate all arguments, so that a mistake in one leaves no files behind."""
     hosts_by_node: dict[int, list[str]] = {}
     for argument in arguments:
-        if not (match := re.fullmatch(r"([1-9][0-9]{0,9})(?:=(.+))?", argument)):
+        match = re.fullmatch(r"([1-9][0-9]{0,9})(?:=(.+))?", argument)
+        if not match:
             raise click.UsageError(f"{argument!r} is not ID or ID=HOST,HOST with an ID from 1")
         hosts = match[2].split(",") if match[2] else []
-        hosts_by_node.setdefault(int(match[1]), []).extend(str(parse_host(host).value) for host in hosts)
+        node_hosts = hosts_by_node.setdefault(int(match[1]), [])
+        node_hosts.extend(str(parse_host(host).value) for host in hosts)
     return hosts_by_node
 
 

@@ -87,12 +87,14 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, secure=secure, server_flags=server_flags)
     for stop_signal in _STOP_SIGNALS:
         signal.signal(stop_signal, signal.default_int_handler)
+
     has_started = False  # if `start` fails, stop no nodes: they may belong to another `kv-cluster up`
     try:
         with _defer_stop_signals():
             cluster.start()
             has_started = True
         cluster.wait_settled()
+
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
@@ -106,6 +108,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         _print_web_console_address(cluster)
         _print_exports(cluster)
         _console.print("Ctrl-C stops them.")
+
         _report_changes(cluster)
     except KeyboardInterrupt:
         _console.print("stopping")
@@ -206,12 +209,13 @@ def down(*, data_dir: Path) -> None:
     """Stop all nodes and the `up` command. Data is kept."""
     cluster = LocalCluster.attach(data_dir)
     supervisor = cluster.supervisor()  # the process of `kv-cluster up`
-    if send_signal(supervisor, signal.SIGTERM) and not wait_until(
-        lambda: not is_alive(supervisor), timeout_s=_SHUTDOWN_TIMEOUT_S
-    ):
-        raise ClusterError(
-            f"kv-cluster up (process {supervisor.pid}) is running {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
-        )
+    is_signalled = send_signal(supervisor, signal.SIGTERM)
+    if is_signalled:
+        has_exited = wait_until(lambda: not is_alive(supervisor), timeout_s=_SHUTDOWN_TIMEOUT_S)
+        if not has_exited:
+            raise ClusterError(
+                f"kv-cluster up (process {supervisor.pid}) is running {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
+            )
     # Nodes are still running if `up` itself was killed.
     cluster.stop()
     _console.print("the cluster is down")
@@ -233,10 +237,12 @@ def _print_web_console_address(cluster: LocalCluster) -> None:
 def _print_exports(cluster: LocalCluster) -> None:
     """Print the variables with which kv-client connects and, for a secured cluster, those for etcdctl."""
     variables = {"ENDPOINTS": ",".join(cluster.endpoints)}
+    prefixes = ["KV"]
     if tls := cluster.client_options:  # empty unless the cluster is secured
+        prefixes.append("ETCDCTL")
         urls = ",".join(f"https://{endpoint}" for endpoint in cluster.endpoints)
         variables = {"ENDPOINTS": urls, "CACERT": tls["ca_cert"], "CERT": tls["cert"], "KEY": tls["key"]}
-    for prefix in ("KV", "ETCDCTL") if tls else ("KV",):
+    for prefix in prefixes:
         for name, value in variables.items():
             _console.print(f"export {prefix}_{name}={shlex.quote(value)}", markup=False, emoji=False)
 
@@ -253,14 +259,16 @@ def _report_changes(cluster: LocalCluster) -> None:
             if process is not None:
                 reap(process)
             _console.print(f"node {node_id} was removed")
+
         for node_id in cluster.node_ids:
             process = cluster.process(node_id)
             is_running = process is not None and is_alive(process)
             if node_id not in previous:
                 _console.print(f"node {node_id} was added on {cluster.endpoint(node_id)}")
             elif previous[node_id] != (process, is_running):
-                if (old := previous[node_id][0]) is not None:
-                    reap(old)
+                old_process, _ = previous[node_id]
+                if old_process is not None:
+                    reap(old_process)
                 if process is None:
                     continue  # it is being removed
                 if is_running:

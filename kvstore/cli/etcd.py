@@ -223,7 +223,8 @@ def _ask_for_node_id(directory: Path, own: Address, others: list[Address], peer_
 def _choose_directory(given: Path) -> Path:
     """Return where the node keeps its files.
 
-    Any user could plant files in a sticky directory, such as the top of a tmpfs, so they go into a private one inside.
+    Any user could plant files in a sticky directory, such as the top of a tmpfs, so the node uses a private
+    subdirectory there.
     """
     inner = given / INNER_DIRECTORY
     is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
@@ -231,7 +232,8 @@ def _choose_directory(given: Path) -> Path:
     if os.path.lexists(inner) and (is_shared or not has_data):
         return inner
     if has_data or os.path.isdir(given / "member"):
-        return given  # etcd's data, and ours in a shared directory, is refused later, not passed over
+        # Start-up refuses etcd's data, and a store in a shared directory. Using `inner` would hide that data instead.
+        return given
     return inner if is_shared else given
 
 
@@ -251,7 +253,8 @@ def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | N
     is_https = urlsplit(listen_url.strip()).scheme == "https"
     if config is not None and config.accepts_plaintext:  # --peer-tls-mode: the port serves both schemes
         return config
-    if ("http://" if is_https else "https://") in f"{listen_url},{member_urls}".lower():
+    other_scheme = "http://" if is_https else "https://"
+    if other_scheme in f"{listen_url},{member_urls}".lower():
         raise ConfigError(f"--listen-peer-urls is {listen_url}; the peer URLs of all members must have the same scheme")
     if config is not None and not is_https and tls.peer_tls_mode == "require":
         raise ConfigError(f"--peer-tls-mode require needs https:// peer URLs, but --listen-peer-urls is {listen_url}")
@@ -262,8 +265,10 @@ def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | N
 
 def _parse_members(text: str) -> dict[str, Address]:
     members: dict[str, Address] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
-        name, _, url = part.partition("=")
+    for part in text.split(","):
+        if not part.strip():
+            continue
+        name, _, url = part.strip().partition("=")
         if name in members:
             raise ConfigError(f"--initial-cluster lists {name} twice; only one peer URL per member is supported")
         members[name] = _parse_url(url, "--initial-cluster")
@@ -272,8 +277,12 @@ def _parse_members(text: str) -> dict[str, Address]:
 
 def _parse_urls(text: str, flag: str) -> list[Address]:
     """Parse URLs and drop duplicates. 0.0.0.0 and [::] count as equal, since either covers IPv4 and IPv6."""
-    addresses = [_parse_url(url, flag) for url in text.split(",")]
-    return list({("" if is_wildcard(item.host) else item.host, item.port): item for item in addresses}.values())
+    addresses = {}
+    for url in text.split(","):
+        address = _parse_url(url, flag)
+        host = "" if is_wildcard(address.host) else address.host
+        addresses[host, address.port] = address
+    return list(addresses.values())
 
 
 def _parse_url(url: str, flag: str) -> Address:
@@ -349,6 +358,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
     if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
+
     ignored: dict[str, str] = {}
     if settings["config_file"]:
         settings, ignored = _load_config_file(context)
@@ -358,6 +368,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
             ignored[variable] = "etcd has no such flag"
     ignored |= _pop_ignored_flags(settings)
     _pop_refused_flags(settings)
+
     level = _LOG_LEVELS[settings.pop("log_level")]
     is_json = settings.pop("log_format") == "json"
     try:
@@ -418,12 +429,15 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
         if settings[name] > maximum:
             changes.append(f"--{name.replace('_', '-')} {settings[name]} is lowered to the maximum, {maximum}")
             settings[name] = maximum
+
     flag = "--watch-progress-notify-interval"
     interval = settings["watch_progress_notify_interval"]
     interval_s = parse_duration(interval, flag=flag)
     if interval_s < 0.1:
-        settings["watch_progress_notify_interval"] = applied = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
+        applied = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
+        settings["watch_progress_notify_interval"] = applied
         changes.append(f"{flag} {interval} counts as {applied}, as in etcd")
+
     retention = settings["auto_compaction_retention"]
     if settings["auto_compaction_mode"] == "revision" and retention and not retention.isdecimal():
         revisions = round(parse_duration(retention, flag="--auto-compaction-retention") * 1e9)
@@ -443,19 +457,21 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
         for name in context.params
         if name != "config_file" and context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
-    known = {flag for parameter in command.params for flag in parameter.opts}
-    arguments = []
     settings = read_config_file(path)
     if "initial-cluster" in ignored and "initial-cluster" not in settings:
         raise ConfigError(
             f"--config-file {path} replaces all flags and variables, so this member would ignore --initial-cluster "
             "and run alone; move initial-cluster into the file"
         )
+
+    known = {flag for parameter in command.params for flag in parameter.opts}
+    arguments = []
     for flag, value in settings.items():
         if f"--{flag}" in known:
             arguments.append(f"--{flag}={value}")
         else:
             ignored[flag] = "etcd has no such flag"
+
     try:
         return command.make_context(context.info_name, arguments, auto_envvar_prefix=None).params, ignored
     except click.UsageError as error:

@@ -108,14 +108,17 @@ def read_config_file(path: Path) -> dict[str, str]:
     except OSError as error:
         raise ConfigError(f"--config-file {path}: {error.strerror}") from error
     except yaml.YAMLError as error:
-        raise ConfigError(f"--config-file {path}: not YAML: {' '.join(str(error).split())}") from error
+        problem = " ".join(str(error).split())  # on one line
+        raise ConfigError(f"--config-file {path}: not YAML: {problem}") from error
     if not isinstance(document, dict):
         raise ConfigError(f"--config-file {path}: expected lines of the form `name: value`")
+
     for section, prefix in _PREFIX_BY_SECTION.items():
         settings = document.pop(section, None) or {}
         if not isinstance(settings, dict):
             raise ConfigError(f"--config-file {path}: expected indented `name: value` lines under {section}")
         document |= {f"{prefix}{name}": value for name, value in settings.items()}
+
     flags = {}
     for setting, value in document.items():
         flag = _FLAG_BY_SETTING.get(setting, str(setting)).removeprefix("experimental-")

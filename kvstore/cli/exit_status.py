@@ -8,7 +8,7 @@ from kvclient.cli.sections import SectionedGroup
 
 
 class NegativeResult(click.ClickException):
-    """The command did its work, and what it examined is damaged."""
+    """The command ran to its end, and found damage in the data that it examined."""
 
     exit_code = ExitCode.NEGATIVE_RESULT
 

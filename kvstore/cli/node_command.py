@@ -53,7 +53,8 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
         ConfigError: If the hard limit on open files is too low.
     """
     os.umask(0o077)  # keep new files private, because other users may be able to read the data directory
-    if (limit := platform.raise_open_file_limit()) < _OPEN_FILES_MIN:
+    limit = platform.raise_open_file_limit()
+    if limit < _OPEN_FILES_MIN:
         node.close()
         raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -74,8 +74,10 @@ class _SectionedCommand(click.Command):
         wrapper = textwrap.TextWrapper(formatter.width, indent, indent, break_on_hyphens=False)  # keeps flags whole
         for heading, flags in self.sections.items():
             with formatter.section(heading):
-                for usage, description in filter(None, (records[flag] for flag in flags.split())):
-                    formatter.write(f"  {usage}\n{wrapper.fill(description)}\n")
+                for flag in flags.split():
+                    if record := records[flag]:
+                        usage, description = record
+                        formatter.write(f"  {usage}\n{wrapper.fill(description)}\n")
 
 
 def _load_config(context: click.Context, _parameter: click.Parameter, path: str | None) -> None:
@@ -88,10 +90,12 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
         items = settings.get(str(option.name))
         if isinstance(option, ListOption) and isinstance(items, list):
             settings[str(option.name)] = ",".join(map(str, items))
+
     for name, value in settings.items():
         if name not in valid_names:
             raise InvalidSetting(f"unknown setting {name!r}; expected one of {', '.join(valid_names)}", path)
-        if (isinstance(value, bool) and name not in booleans) or not isinstance(value, str | int):
+        is_misplaced_boolean = isinstance(value, bool) and name not in booleans
+        if is_misplaced_boolean or not isinstance(value, str | int):
             raise InvalidSetting(f"{name} is {value!r}; expected a string or an integer", path)
     context.default_map = {**settings, **(context.default_map or {})}
 
@@ -151,8 +155,10 @@ def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
     if not arguments:
         return
     problem = f"got unexpected extra arguments ({shlex.join(arguments)})"
-    entries = dict.fromkeys(entry for part in (peers or "", *arguments) for entry in part.split(",") if entry)
-    if peers is None or len(entries) < 2 or not all(":" in argument for argument in arguments):
+    joined = ",".join([peers or "", *arguments])
+    entries = dict.fromkeys(entry for entry in joined.split(",") if entry)
+    are_addresses = all(":" in argument for argument in arguments)
+    if peers is None or len(entries) < 2 or not are_addresses:
         raise ConfigError(f"{problem}; every setting is a flag, and lists are separated by commas, without spaces")
     raise ConfigError(problem, Remedy("If they belong to --peers", {"peers": ",".join(entries)}))
 
@@ -160,15 +166,19 @@ def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
 def _build_config(settings: dict[str, Any]) -> ServerConfig:
     client_tls, peer_tls = TlsFlags.pop_from(settings).for_node(settings["id"] or 1)
     config = ServerConfig.build(client_tls=client_tls, peer_tls=peer_tls, **settings)
-    if not config.insecure and (exposed := config.exposed_plaintext_addresses()):
+    exposed = () if config.insecure else config.exposed_plaintext_addresses()
+    if exposed:
         raise ConfigError(
             f"refusing to listen on {' and '.join(map(str, exposed))} without TLS. Either create certificates with "
             f"'kv-admin certs init {config.node_id}=HOST ...' and add --certs-dir certs, or add --insecure if everyone "
             "on the network may read and change all data"
         )
+
     embedded = config.data_dir / EMBEDDED_CONFIG
-    if os.path.exists(embedded) and (owner := embedded.stat().st_uid) != os.geteuid():  # our files would lock it out
-        raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
+    if os.path.exists(embedded):
+        owner = embedded.stat().st_uid
+        if owner != os.geteuid():  # the owner could not open the files that this process creates
+            raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
     return config
 
 
@@ -198,7 +208,8 @@ def _as_keywords(remedy: Remedy) -> str:
     """Spell out a remedy for the caller of `kvstore.open`."""
     if not remedy.flags:
         return str(remedy)
-    return f"{remedy.condition}, open it with {', '.join(f'{name}={value!r}' for name, value in remedy.flags.items())}"
+    keywords = ", ".join(f"{name}={value!r}" for name, value in remedy.flags.items())
+    return f"{remedy.condition}, open it with {keywords}"
 
 
 def main() -> None:

@@ -73,13 +73,15 @@ class TlsFlags:
         """
         if not self.certs_dir:
             return self.client(), self.peer()
+
         directory = CertsDirectory(Path(self.certs_dir))
-        (cert, key) = directory.node(node_id)
+        cert, key = directory.node(node_id)
         ca = directory.ca.cert
         files = {"cert_file": cert, "key_file": key, "trusted_ca_file": ca}
         files |= {f"peer_{name}": path for name, path in files.items()}
         defaults: dict[str, Any] = {name: str(path) for name, path in files.items() if not getattr(self, name)}
         flags = replace(self, **defaults, client_cert_auth=True)
+
         client = flags.client()
         peer = flags.peer()
         assert client is not None
@@ -148,4 +150,5 @@ class TlsFlags:
 
 
 def _split(text: str | None) -> tuple[str, ...]:
-    return tuple(filter(None, map(str.strip, (text or "").split(","))))
+    items = [item.strip() for item in (text or "").split(",")]
+    return tuple(item for item in items if item)

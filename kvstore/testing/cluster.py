@@ -101,7 +101,10 @@ class TestCluster(Cluster):
         return super()._settings(node_id) | self._common_settings
 
     def _on_started(self, node_id: int, *, is_joining: bool) -> None:
-        (self.wait_settled if is_joining else self.wait_started)(node_id)
+        if is_joining:
+            self.wait_settled(node_id)
+        else:
+            self.wait_started(node_id)
 
 
 class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop` has no timeout here
@@ -120,5 +123,8 @@ class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop`
 
     def _check_nodes(self) -> None:
         for node_id in self.node_ids:
-            if not self.is_alive(node_id) and (self.exit_code(node_id) or 0) > 0:
+            if self.is_alive(node_id):
+                continue
+            exit_code = self.exit_code(node_id)  # negative if a signal ended the node
+            if exit_code is not None and exit_code > 0:
                 raise NodeFailed(self._describe(node_id, None))

@@ -58,9 +58,10 @@ def kv_cluster(
     Other keywords are settings of `kv-server`, such as `election_timeout_ms=500`.
     """
     marker = request.node.get_closest_marker("kv_cluster")
-    if marker is not None and (marker.args or not isinstance(marker.kwargs.get("nodes", 3), int)):
-        raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
     options = marker.kwargs if marker else {}
+    has_positional_arguments = marker is not None and bool(marker.args)
+    if has_positional_arguments or not isinstance(options.get("nodes", 3), int):
+        raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
     with kv_cluster_class(tmp_path / "kv-cluster", **options) as cluster, _exported(cluster):
         yield cluster
 
@@ -93,7 +94,7 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
 
 @contextmanager
 def _exported(cluster: "TestCluster") -> Iterator[None]:
-    """Hide the developer's settings, which may name a real cluster, behind those of `cluster`."""
+    """Replace the developer's `KV_*` variables, which may name a real cluster, with the variables of `cluster`."""
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("KV_")]:
             patch.delenv(name)

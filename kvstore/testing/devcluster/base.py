@@ -4,7 +4,7 @@ import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -89,14 +89,21 @@ class ClusterLayout:
                 `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
             one_way: Drop only the messages from each group to the groups listed after it.
         """
-        sets = [set(map(self._known, [group] if isinstance(group, int) else group)) for group in groups]
+        sets = []
+        for group in groups:
+            node_ids = [group] if isinstance(group, int) else group
+            sets.append({self._known(node_id) for node_id in node_ids})
         if len(sets) < 2:
             raise ClusterError("a partition needs at least two groups of nodes")
+
+        links: list[tuple[int, int]] = []
         for one, other in combinations(sets, 2):
             if one & other:
                 raise ClusterError(f"node {min(one & other)} is in two groups")
-        links = [(a, b) for one, other in combinations(sets, 2) for a in one for b in other]
-        self._running_partitions().block(links if one_way else links + [(b, a) for a, b in links])
+            links += product(one, other)
+        if not one_way:
+            links += [(receiver, sender) for sender, receiver in links]
+        self._running_partitions().block(links)
 
     def heal(self) -> None:
         """Remove all partitions."""
@@ -220,17 +227,17 @@ class Cluster(ClusterLayout, ABC):
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data. The last voter cannot be removed."""
         # Ask the other nodes first, because this one exits when it is removed.
-        node_ids = [*(i for i in self.node_ids if i != node_id), node_id]
+        others = [i for i in self.node_ids if i != node_id]
 
-        def is_removed() -> bool:
+        def try_to_remove() -> bool:
             with suppress(Unavailable):  # the leader has not heard from enough of the remaining voters
                 client.cluster.remove_member(node_id)
                 return True
             return False
 
         try:
-            with self._connect(node_ids) as client, suppress(NotFound):
-                if not wait_until(is_removed, timeout_s=_STALL_S):
+            with self._connect([*others, node_id]) as client, suppress(NotFound):
+                if not wait_until(try_to_remove, timeout_s=_STALL_S):
                     client.cluster.remove_member(node_id)  # raises the reason
         except KvError as error:
             raise ClusterError(f"cannot remove node {node_id}: {error}") from error
@@ -248,7 +255,8 @@ class Cluster(ClusterLayout, ABC):
         def has_leader() -> bool:
             nonlocal leader
             self._check_nodes()
-            return (leader := self._find_leader()) is not None
+            leader = self._find_leader()
+            return leader is not None
 
         if not wait_until(has_leader, timeout_s=timeout_s):
             raise ClusterError(f"no node leads a majority after {timeout_s:g} s")
@@ -275,7 +283,8 @@ class Cluster(ClusterLayout, ABC):
         def have_settled() -> bool:
             nonlocal leader, behind
             self._check_running(node_ids)
-            if (leader := self._find_leader()) is None:
+            leader = self._find_leader()
+            if leader is None:
                 return False
             # A linearizable read shows that the node's leader has a majority, and that the node has applied all decided
             # slots.
@@ -283,7 +292,8 @@ class Cluster(ClusterLayout, ABC):
             return not behind and self._leads_majority(leader)
 
         if not wait_until(have_settled, timeout_s=timeout_s):
-            raise ClusterError(self._describe((behind or node_ids)[0], f"is not serving after {timeout_s:g} s"))
+            suspects = behind or node_ids
+            raise ClusterError(self._describe(suspects[0], f"is not serving after {timeout_s:g} s"))
         assert leader is not None
         return leader
 
@@ -316,14 +326,14 @@ class Cluster(ClusterLayout, ABC):
 
     def _changing(self) -> AbstractContextManager[None]:
         """Return the context manager within which each change to the nodes is made."""
-        self._running_partitions()
+        self._running_partitions()  # raises unless the cluster is running
         return nullcontext()
 
     def _on_started(self, node_id: int, *, is_joining: bool) -> None:
         """Let a subclass act after `restart`, `add` or `replace` has started a node."""
 
     def _check_nodes(self) -> None:
-        """Let a subclass end a wait early by raising an error, such as a node's fatal one."""
+        """Let a subclass end a wait early by raising an error, for example if a node has failed."""
 
     def _describe(self, node_id: int, problem: str | None) -> str:
         """Explain why a wait has failed. `problem` is None if the node has exited."""
@@ -352,7 +362,7 @@ class Cluster(ClusterLayout, ABC):
 
     def _check_running(self, node_ids: Iterable[int]) -> None:
         dead = [i for i in node_ids if not self.is_alive(i)]
-        self._check_nodes()  # after listing the dead nodes, so that a fatal error of one is not missed
+        self._check_nodes()  # after listing the dead nodes, so that none of their fatal errors is missed
         if dead:
             raise ClusterError(self._describe(dead[0], None))
 
@@ -392,10 +402,12 @@ class Cluster(ClusterLayout, ABC):
             raise ClusterError(f"cannot replace node {node_id}: no other node is running")
         try:
             with self._connect(sorted(others)) as client:
-                voters = {m.member_id for m in client.members(serializable=True) if m.role in ("leader", "voter")}
+                members = client.members(serializable=True)
         except KvError as error:
             raise ClusterError(f"cannot replace node {node_id}: {error}") from error
-        if (remaining := len(voters & others)) <= len(voters) // 2:
+        voters = {member.member_id for member in members if member.role in ("leader", "voter")}
+        remaining = len(voters & others)
+        if remaining <= len(voters) // 2:
             raise ClusterError(
                 f"cannot replace node {node_id}: that leaves {remaining} of {len(voters)} voters running, "
                 "which is no quorum; restart or add a node first"

@@ -55,7 +55,9 @@ class _State:
 
 
 class LocalCluster(Cluster):
-    """A cluster with one process per node. Methods that start a node do not wait for it; those that signal one do.
+    """A cluster with one process per node.
+
+    Methods that start a node return at once. Methods that send a signal wait until it has taken effect.
 
     Args:
         data_dir: Directory for the nodes' data and logs, and for the state file.
@@ -119,7 +121,8 @@ class LocalCluster(Cluster):
 
     def exit_code(self, node_id: int) -> int | None:
         """Return a node's exit code or negated signal number, or None if it is alive or another process's child."""
-        return processes.reap(process) if (process := self.process(node_id)) else None
+        process = self.process(node_id)
+        return processes.reap(process) if process else None
 
     def log_path(self, node_id: int) -> Path:
         """Return the file that collects a node's output across restarts."""
@@ -127,11 +130,13 @@ class LocalCluster(Cluster):
 
     def log_tail(self, node_id: int) -> str:
         """Return the last log lines of a node's current or last process."""
-        return processes.output_tail(process) if (process := self.process(node_id)) else ""
+        process = self.process(node_id)
+        return processes.output_tail(process) if process else ""
 
     def health(self, node_id: int, *, timeout_s: float = 1.0) -> Health:
         """Ask a node whether it has a leader."""
-        if not (metrics := self._get(node_id, "/metrics", timeout_s)):
+        metrics = self._get(node_id, "/metrics", timeout_s)
+        if not metrics:
             return Health.UNREACHABLE
         return Health.SERVING if "\netcd_server_has_leader 1" in metrics else Health.NOT_SERVING
 
@@ -143,16 +148,12 @@ class LocalCluster(Cluster):
             raise ClusterError(f"cannot use {self.data_dir}: {error.strerror}") from error
         this_process = processes.find_process(os.getpid())
         with self._locked():
-            if (saved := _read(self.data_dir)) is not None:
+            saved = _read(self.data_dir)
+            if saved is not None:
                 self._check_not_running(saved, this_process)
                 if any(self.data_dir.glob("*/acceptor.db")):
-                    if saved.base_port != self._base_port:
-                        raise ClusterError(
-                            f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
-                            "use that port or another directory"
-                        )
-                    self._state.membership = saved.membership
-                    self._state.is_secure |= saved.is_secure
+                    self._keep_layout_of(saved)
+
             self._state.supervisor = this_process
             self._state.processes = {}
             self._adopt(self._state)
@@ -160,10 +161,21 @@ class LocalCluster(Cluster):
             for node_id in self.node_ids:
                 self._start_node(node_id, {})
 
+    def _keep_layout_of(self, saved: _State) -> None:
+        """Use the nodes and the security of the earlier run, whose data is still in the directory."""
+        if saved.base_port != self._base_port:
+            raise ClusterError(
+                f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
+                "use that port or another directory"
+            )
+        self._state.membership = saved.membership
+        self._state.is_secure |= saved.is_secure
+
     def stop(self, *, timeout_s: float = TIMEOUT_S) -> tuple[int, ...]:
         """Stop all nodes, keeping their data. Return the ids of those that had to be killed after `timeout_s`."""
         with self._locked():
-            if (state := _read(self.data_dir)) is None:
+            state = _read(self.data_dir)
+            if state is None:
                 return ()
             killed = processes.stop(state.processes.values(), timeout_s=timeout_s)
             killed_ids = tuple(i for i, process in state.processes.items() if process in killed)
@@ -177,14 +189,15 @@ class LocalCluster(Cluster):
     def terminate(self, node_id: int) -> None:
         """Stop a node gracefully with SIGTERM."""
         with self._changing():
-            if processes.stop([self._state.processes[self._require_alive(node_id)]], timeout_s=TIMEOUT_S):
+            killed = processes.stop([self._live_process(node_id)], timeout_s=TIMEOUT_S)
+            if killed:
                 raise ClusterError(f"node {node_id} was alive {TIMEOUT_S:g} s after SIGTERM, and has been killed")
         self._halted.add(node_id)
 
     def pause(self, node_id: int) -> None:
         """Pause a node with SIGSTOP. Its connections stay open."""
         with self._changing():
-            send_signal(self._state.processes[self._require_alive(node_id)], signal.SIGSTOP)
+            send_signal(self._live_process(node_id), signal.SIGSTOP)
             if not wait_until(lambda: self.process_state(node_id) is not ProcessState.RUNNING, timeout_s=TIMEOUT_S):
                 raise ClusterError(f"node {node_id} still runs {TIMEOUT_S:g} s after SIGSTOP")
         self._halted.add(node_id)
@@ -192,18 +205,25 @@ class LocalCluster(Cluster):
     def resume(self, node_id: int) -> None:
         """Resume a paused node with SIGCONT."""
         with self._changing():
-            if not is_paused(process := self._state.processes[self._require_alive(node_id)]):
+            process = self._live_process(node_id)
+            if not is_paused(process):
                 raise ClusterError(f"node {node_id} is not paused")
             send_signal(process, signal.SIGCONT)
             wait_until(lambda: not is_paused(process), timeout_s=TIMEOUT_S)
         self._halted.discard(node_id)
+
+    def _live_process(self, node_id: int) -> Process:
+        return self._state.processes[self._require_alive(node_id)]
 
     def _start_node(self, node_id: int, environment: Mapping[str, str]) -> None:
         state = self._state
         flags = []
         for name, value in self._settings(node_id).items():
             flag = "--" + name.replace("_", "-")
-            flags += [flag] * value if isinstance(value, bool) else [flag, str(value)]
+            if not isinstance(value, bool):
+                flags += [flag, str(value)]
+            elif value:
+                flags.append(flag)
         state.processes[node_id] = self._spawn(
             node_id,
             [*state.server_command, *flags, *state.server_flags],
@@ -225,7 +245,8 @@ class LocalCluster(Cluster):
         return self._has_logged(node_id, JOINED_MESSAGE)
 
     def _has_logged(self, node_id: int, message: str) -> bool:
-        return (process := self.process(node_id)) is not None and message.encode() in processes.read_output(process)
+        process = self.process(node_id)
+        return process is not None and message.encode() in processes.read_output(process)
 
     def _serves_linearizable_reads(self, node_id: int) -> bool:
         return self._get(node_id, "/readyz/linearizable_read") == "ok\n"
@@ -277,12 +298,16 @@ class LocalCluster(Cluster):
     def _check_not_running(self, saved: _State, this_process: Process | None) -> None:
         live_ids = [str(i) for i, process in saved.processes.items() if processes.is_alive(process)]
         other = saved.supervisor if saved.supervisor != this_process else None
-        if live_ids or (other and processes.is_alive(other)):
-            detail = f"nodes {', '.join(live_ids)}" if live_ids or not other else f"process {other.pid}"
-            raise ClusterError(
-                f"a cluster is already running in {self.data_dir} ({detail}): "
-                f"stop it with kv-cluster down --data-dir {self.data_dir}"
-            )
+        if live_ids:
+            detail = f"nodes {', '.join(live_ids)}"
+        elif other and processes.is_alive(other):
+            detail = f"process {other.pid}"
+        else:
+            return
+        raise ClusterError(
+            f"a cluster is already running in {self.data_dir} ({detail}): "
+            f"stop it with kv-cluster down --data-dir {self.data_dir}"
+        )
 
 
 def _read(data_dir: Path) -> _State | None:
@@ -291,7 +316,9 @@ def _read(data_dir: Path) -> _State | None:
         data = json.loads(path.read_text(encoding="utf-8"))
         data["membership"] = {int(i): settings for i, settings in data["membership"].items()}
         data["processes"] = {int(i): Process(**process) for i, process in data["processes"].items()}
-        return _State(**data | {"supervisor": data["supervisor"] and Process(**data["supervisor"])})
+        if data["supervisor"]:
+            data["supervisor"] = Process(**data["supervisor"])
+        return _State(**data)
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, AttributeError) as error:

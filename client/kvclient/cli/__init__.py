@@ -5,7 +5,7 @@ import gc
 
 def main() -> None:
     """Run `kv-client` as this process's program."""
-    # What the imports create lives until the end. Searching it for garbage, now and at exit, would only cost time.
+    # The objects that imports create live until exit, so searching them for garbage would only cost time.
     gc.disable()
     from kvclient.cli import commands  # noqa: PLC0415
 

@@ -17,7 +17,8 @@ def _read_new_password(name: str) -> str:
     """Prompt for a password, or read the first line of standard input if that is not a terminal."""
     if sys.stdin is not None and sys.stdin.isatty():
         return str(click.prompt(f"New password for {name}", hide_input=True, confirmation_prompt=True, err=True))
-    if sys.stdin is None or not (password := sys.stdin.readline().rstrip("\r\n")):
+    password = "" if sys.stdin is None else sys.stdin.readline().rstrip("\r\n")
+    if not password:
         raise click.UsageError("expected the new password on standard input")
     return password
 
@@ -25,14 +26,17 @@ def _read_new_password(name: str) -> str:
 def _key_arguments(command: Callable[..., None]) -> Callable[..., None]:
     command = click.option("--from-key", is_flag=True, help="Cover KEY and all greater keys.")(command)
     command = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' covers all keys.")(command)
-    return click.argument("key", type=BYTES)(click.argument("end", type=BYTES, required=False)(command))
+    command = click.argument("end", type=BYTES, required=False)(command)
+    return click.argument("key", type=BYTES)(command)
 
 
 def _range_end(end: bytes | None, *, prefix: bool, from_key: bool) -> bytes:
-    if bool(end) + prefix + from_key > 1:
+    given = [option for option in (end, prefix, from_key) if option]
+    if len(given) > 1:
         raise click.UsageError("END, --prefix and --from-key are mutually exclusive")
-    # In etcd's API, a range end of "\0" means that the range has no upper bound.
-    return b"\0" if from_key else end or b""
+    if from_key:
+        return b"\0"  # in etcd's API, this means that the range has no upper bound
+    return end or b""
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)
@@ -62,10 +66,12 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
       kv-client user add web < password.txt
       kv-client user add --no-password backup
     """
-    password = ""
+    client = settings.connect()
+    password = None
     if not no_password:  # otherwise NAME is a certificate's common name, which may itself contain a colon
         name, _, password = name.partition(":")
-    settings.connect().auth.add_user(name, None if no_password else password or _read_new_password(name))
+        password = password or _read_new_password(name)
+    client.auth.add_user(name, password)
     render.print_ok(settings.output)
 
 
@@ -250,7 +256,10 @@ def grant_permission(
     elif not key:
         raise click.UsageError("KEY is empty; for all keys, use --prefix '' --all")
     settings.connect().auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
-    if not range_end and (b"*" in key or (key.endswith(b"/") and not prefix)):
+
+    looks_like_pattern = b"*" in key
+    looks_like_folder = key.endswith(b"/") and not prefix
+    if not range_end and (looks_like_pattern or looks_like_folder):
         stem = shlex.quote(preview(key.partition(b"*")[0]))
         print_error(
             f"warning: this covers only the literal {'prefix' if prefix else 'key'} {preview(key)}; "

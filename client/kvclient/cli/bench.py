@@ -47,7 +47,9 @@ class Histogram:
         self.count += 1
         self.total_s += duration_s
         self.max_s = max(self.max_s, duration_s)
-        self._buckets[int(math.log(max(duration_s, _SMALLEST_S) / _SMALLEST_S) / _LOG_BUCKET_RATIO)] += 1
+        ratio = max(duration_s, _SMALLEST_S) / _SMALLEST_S
+        bucket = int(math.log(ratio) / _LOG_BUCKET_RATIO)
+        self._buckets[bucket] += 1
 
     def percentile(self, percent: float) -> float:
         """Return the given percentile in seconds, or 0 without samples."""
@@ -68,7 +70,8 @@ class Histogram:
         """Yield (upper bound in seconds, count) for display, with bounds that double from row to row."""
         coarse: Counter[int] = Counter()
         for bucket, count in self._buckets.items():
-            coarse[math.ceil((bucket + 1) * _LOG_BUCKET_RATIO / math.log(2))] += count
+            power = math.ceil((bucket + 1) * _LOG_BUCKET_RATIO / math.log(2))
+            coarse[power] += count
         if coarse:
             for power in range(min(coarse), max(coarse) + 1):
                 yield _SMALLEST_S * 2.0**power, coarse[power]
@@ -134,8 +137,9 @@ class Workload:
         end = started_at + self.duration_s
         call_start = time.perf_counter()
         while True:  # make at least one call, however short the duration
+            key = _key(int(rng.random() * self.keys))
             try:
-                await operation(_key(int(rng.random() * self.keys)))
+                await operation(key)
             except KvError as error:
                 report.errors[type(error).__name__] += 1
                 report.last_error = error
@@ -161,7 +165,9 @@ class Workload:
         def txn(key: bytes) -> Awaitable[object]:
             return client.txn().when(Compare.exists(key)).then(Put(key, value)).otherwise(Put(key, b"")).commit()
 
-        return client.get if self.kind == "get" else {"put": put, "mixed": mixed, "txn": txn}[self.kind]
+        if self.kind == "get":
+            return client.get
+        return {"put": put, "mixed": mixed, "txn": txn}[self.kind]
 
 
 def _key(index: int) -> bytes:
@@ -214,6 +220,7 @@ def bench(
     )
     report = Report()
     asyncio.run(_run(workload, report))
+
     if not report.latencies.count and report.last_error is not None:
         raise report.last_error
     if settings.output == "json":
@@ -228,7 +235,8 @@ async def _run(workload: Workload, report: Report) -> None:
     with progress_bars() as progress:
         on_preload = None
         if workload.kind != "put":
-            on_preload = partial(progress.advance, progress.add_task("preload", total=workload.keys, note=""))
+            preload_bar = progress.add_task("preload", total=workload.keys, note="")
+            on_preload = partial(progress.advance, preload_bar)
         run_bar = progress.add_task(workload.kind, total=workload.duration_s, note="")
 
         async def refresh() -> None:
@@ -249,6 +257,7 @@ def _print(report: Report) -> None:
     columns = ("mean", *(f"p{percent:g}" for percent in PERCENTILES), "max")
     durations = (latencies.mean_s, *map(latencies.percentile, PERCENTILES), latencies.max_s)
     print_table(columns, [tuple(map(_format_ms, durations))])
+
     max_count = max((count for _, count in latencies.rows()), default=1)
     for bound_s, count in latencies.rows():
         bar = "#" * math.ceil(BAR_WIDTH * count / max_count)

@@ -37,14 +37,18 @@ def callers(settings: Settings, *, sort: str, seconds: float) -> None:
     time.sleep(seconds)
     after = maintenance.callers()
     elapsed_s = time.monotonic() - started_at
+
     reports = [_report(old, new, elapsed_s, sort) for old, new in zip(before, after, strict=True)]
     render.print_callers(reports, settings.output)
     fail_on_errors(report.get("error") for report in reports)
 
 
 def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, sort: str) -> dict[str, Any]:
-    if (error := after.error or before.error) is not None:
+    """Return one endpoint's callers as JSON, with their shares of the time between the two measurements."""
+    error = after.error or before.error
+    if error is not None:
         return {"endpoint": after.endpoint, "error": str(error)}
+
     earlier = {(usage.kind, usage.name): usage for usage in before.callers}
     rows = []
     for usage in after.callers:
@@ -53,5 +57,7 @@ def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, s
         for share, total in (("time_share", "used_s"), ("wait_share", "waited_s")):
             row[share] = max(0.0, row[total] - getattr(old, total, 0)) / elapsed_s
         rows.append(row)
-    rows.sort(key=lambda row: (row["time_share" if sort == "time" else "held_bytes"], row["used_s"]), reverse=True)
+
+    sort_field = "time_share" if sort == "time" else "held_bytes"
+    rows.sort(key=lambda row: (row[sort_field], row["used_s"]), reverse=True)
     return {"endpoint": after.endpoint, "memory_max_bytes": after.memory_max_bytes, "callers": rows}

@@ -173,7 +173,8 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
         value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
         if not value:
             raise click.UsageError("standard input is empty, so nothing was written; for an empty value, pass ''")
-    render.print_ok(settings.output, revision=settings.connect().put(key, value, lease=lease_id, ttl=ttl).revision)
+    result = settings.connect().put(key, value, lease=lease_id, ttl=ttl)
+    render.print_ok(settings.output, revision=result.revision)
 
 
 @main.command()
@@ -213,8 +214,10 @@ def get(
       kv-client get greeting --rev 2026-12-24T09:00:00Z
     """
     check_key(key, prefix=prefix)
-    if raw and (prefix or keys_only or settings.output in ("json", "table")):
+    prints_only_a_value = not prefix and not keys_only and settings.output not in ("json", "table")
+    if raw and not prints_only_a_value:
         raise click.UsageError("--raw prints one value, so it excludes --prefix, --keys-only, -o json and -o table")
+
     client = settings.connect()
     if prefix:
         result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
@@ -222,6 +225,7 @@ def get(
         result = client.range(  # unlike get(), returns a RangeResult
             key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
         )
+
     if raw:
         click.echo(b"".join(kv.value for kv in result), nl=False)
     else:
@@ -251,10 +255,12 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
         check_prefix(key, allows_all=allows_all)
     result = settings.connect().delete(key, prefix=prefix)
     render.print_delete(result, settings.output)
+
     if result.deleted and prefix and to_folder(key) != key:  # rollback would take the same spelling for a folder
         command = undo.undo_command(settings, key, [result.revision], prefix=True)
         print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")
-    if not result.deleted and not prefix and (hint := prefix_hint(key)):
+    hint = "" if prefix else prefix_hint(key)
+    if hint and not result.deleted:
         print_error(f"key not found: {preview(key)}{hint}")
 
 
@@ -300,6 +306,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     for part in parts:
         if isinstance(part, Delete) and part.prefix:
             check_prefix(to_bytes(part.key), allows_all=allows_all)
+
     denials.note_keys((to_bytes(part.key), isinstance(part, Get | Delete) and part.prefix) for part in parts)
     transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
     render.print_txn(transaction.commit(), settings.output)
@@ -344,9 +351,10 @@ def watch(
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
     """
     check_key(key, prefix=prefix)
-    check_command(command)  # etcdctl would take it for the end of a range
+    check_command(command)  # also catches a range end, which etcdctl's watch takes in this position
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")
+
     client = settings.connect(spreads=True)
     with (
         until_interrupted(),
@@ -359,7 +367,7 @@ def watch(
             return
         for environment, stdin in _command_inputs(events, per_revision=per_revision):
             code = run_command(command, environment, stdin=stdin)
-            if code:  # the next change may well be the repair
+            if code:  # keep watching, because the next change may fix the cause
                 revision = environment["KV_EVENT_REVISION"].decode()
                 print_error(f"{preview(command[0])} exited with {code} for revision {revision}; still watching")
 
@@ -420,7 +428,7 @@ def status(settings: Settings) -> None:
     """
     statuses = settings.connect().status()
     render.print_statuses(statuses, settings.output)
-    fail_on_errors(status.error and settings.explain(status.error) for status in statuses)
+    fail_on_errors(settings.explain(status.error) for status in statuses if status.error is not None)
 
 
 def _read_input(file: BinaryIO | None) -> bytes:

@@ -1,4 +1,4 @@
-"""Code shared by the `kv-client` commands: option parsing, error reporting and child processes."""
+"""Code shared by the `kv-client` commands: global settings, option parsing and error reporting."""
 
 import enum
 import os
@@ -38,7 +38,7 @@ OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
 
-# By the last word of their names, so "list" stands for `user list`, `lease list` and so on.
+# The commands that never write, by the last word of their names: "list" stands for `user list`, `lease list` and so on.
 _READING_COMMANDS: Final = frozenset(
     {"get", "ls", "list", "watch", "export", "history", "diff", "status", "timetolive", "usage", "hashkv", "callers"}
 )
@@ -86,7 +86,7 @@ class Settings:
     def connection_options(self) -> str:
         """Return the options, quoted for a shell, that reach this cluster as this user. They include no password.
 
-        Those from the environment and the default are included too, because another shell may have other variables.
+        Values from the environment and defaults are included too, because another shell may have other variables.
         """
         urls = [parse_endpoints(url)[0] if url_scheme(url) == "unix" else url for url in split_urls(self.endpoints)]
         return shlex.join(["--endpoints", ",".join(urls), *self.credentials.public_arguments()])
@@ -102,8 +102,10 @@ class Settings:
             return str(error)
         if diagnosis.is_listening(error.endpoint):
             advice = self._describe_missing_quorum(error.endpoint)
+        elif self.has_default_endpoints:
+            advice = diagnosis.advise_on_default_endpoint()
         else:
-            advice = diagnosis.advise_on_default_endpoint() if self.has_default_endpoints else None
+            advice = None
         return f"{error}; {advice}" if advice else str(error)
 
     def _describe_missing_quorum(self, endpoint: str) -> str | None:
@@ -199,14 +201,18 @@ def prefix_hint(key: bytes) -> str:
 
 def print_error(text: str) -> None:
     """Print `text` as a single line on stderr. A failure to do so is ignored, so that the exit code stays true."""
+    one_line = " ".join(line.strip() for line in text.splitlines())
     try:
-        click.echo(f"kv-client: {' '.join(line.strip() for line in text.splitlines())}", err=True)
+        click.echo(f"kv-client: {one_line}", err=True)
     except OSError:
         _silence(sys.stderr)
 
 
 def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:
-    """Return a callback that reports the ValueError of `check`. As a type, click 8.1 would print the value instead."""
+    """Return a click callback that reports a ValueError from `check` as a usage error.
+
+    If `check` were the option's type instead, click 8.1 would print the rejected value in place of the error's message.
+    """
 
     def callback(_ctx: click.Context, _param: click.Parameter, value: Any) -> Any:
         try:
@@ -226,9 +232,10 @@ def fail(code: ExitCode, text: str) -> NoReturn:
 
 def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
     """Print the error of each endpoint that has one, and exit if there was any."""
-    if texts := [str(error) for error in errors if error is not None]:
-        for text in texts:
-            print_error(text)
+    texts = [str(error) for error in errors if error is not None]
+    for text in texts:
+        print_error(text)
+    if texts:
         sys.exit(ExitCode.FAILED)
 
 
@@ -255,7 +262,7 @@ def signal_of(interrupt: KeyboardInterrupt) -> int:
 
 
 def exit_by_signal(interrupt: KeyboardInterrupt) -> NoReturn:
-    """End the process with the signal that interrupted it. After any exit code, a shell would go on with its script."""
+    """End the process with the signal that interrupted it. After a mere exit code, a shell script would continue."""
     number = signal_of(interrupt)
     if sys.platform != "win32":
         if number != signal.SIGKILL:
@@ -312,7 +319,8 @@ def to_folder(prefix: bytes) -> bytes:
     """
     if prefix.endswith(b"*"):
         return prefix[:-1]
-    return prefix + b"/" if os.fsdecode(prefix)[-1:].isalnum() else prefix
+    last_character = os.fsdecode(prefix)[-1:]
+    return prefix + b"/" if last_character.isalnum() else prefix
 
 
 def check_key(key: bytes, *, prefix: bool) -> None:
@@ -322,8 +330,11 @@ def check_key(key: bytes, *, prefix: bool) -> None:
 
 
 def check_command(command: Sequence[bytes]) -> None:
-    """Raise a usage error now if COMMAND names no program, rather than once there is something for it to do."""
-    if command and shutil.which(program := os.fsdecode(command[0])) is None:
+    """Raise a usage error if COMMAND names no program, so that a typo shows before the command is first needed."""
+    if not command:
+        return
+    program = os.fsdecode(command[0])
+    if shutil.which(program) is None:
         raise click.UsageError(f"cannot run {program}: No such file, or not executable", click.get_current_context())
 
 

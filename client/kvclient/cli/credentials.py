@@ -72,7 +72,8 @@ class CredentialOptions:
         if password := os.environ.get("KV_PASSWORD", ""):
             return name, password
         # The prompt reads directly from the terminal, so it works even if standard input is redirected.
-        if not any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+        has_terminal = any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+        if not has_terminal:
             raise click.UsageError(f"no password for the user {name}; use --password-file or set KV_PASSWORD")
         return name, click.prompt(f"Password for {name}", hide_input=True, err=True)
 

@@ -1,4 +1,4 @@
-"""Says who was denied what. The server's message names neither, because etcd's clients match its exact text."""
+"""Adds the user and the keys to a permission error. The server cannot, because etcd's clients match its exact text."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -8,8 +8,10 @@ import click
 from kvclient.cli.credentials import CredentialOptions
 from kvclient.model.keys import to_printable
 
-_COMMAND: Final = "kvclient.command"  # this and the next are keys of `Context.meta`
+# Keys of `Context.meta`.
+_COMMAND: Final = "kvclient.command"
 _KEYS: Final = "kvclient.keys"
+
 _NAMED_KEYS_MAX: Final = 10
 
 
@@ -25,7 +27,7 @@ def connected_command() -> click.Context | None:
 
 
 def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
-    """Remember the keys of a request, each with whether it is a prefix, if the command's arguments do not show them."""
+    """Remember a request's keys, as pairs of (key, is_prefix), for a command whose arguments do not show them."""
     click.get_current_context().meta[_KEYS] = list(dict.fromkeys(keys))
 
 
@@ -33,15 +35,27 @@ def describe(credentials: CredentialOptions) -> str:
     """Name the user, the command and its keys, and say where to look up the permissions."""
     ctx = connected_command() or click.get_current_context()
     keys = ctx.meta.get(_KEYS) or _keys_in_arguments(ctx)
-    names = [f"the {'prefix' if prefix else 'key'} '{to_printable(key)}'" for key, prefix in keys[:_NAMED_KEYS_MAX]]
-    more = f" and {len(keys) - len(names)} more" if len(keys) > len(names) else ""
-    target = f" on {', '.join(names)}{more}" if names else ""
+    target = f" on {_describe_keys(keys)}" if keys else ""
     name = (credentials.user or "").partition(":")[0]
-    user = name or (f"of the certificate {credentials.cert}" if credentials.cert else "of this connection")
+    if name:
+        user = name
+    elif credentials.cert:
+        user = f"of the certificate {credentials.cert}"
+    else:
+        user = "of this connection"
     return (
         f"the user {user} may not run `{ctx.command_path}`{target}. "
         f"See `kv-client user get {name or 'NAME'}` and `kv-client role get ROLE`"
     )
+
+
+def _describe_keys(keys: list[tuple[bytes, bool]]) -> str:
+    names = []
+    for key, is_prefix in keys[:_NAMED_KEYS_MAX]:
+        kind = "prefix" if is_prefix else "key"
+        names.append(f"the {kind} '{to_printable(key)}'")
+    more = f" and {len(keys) - len(names)} more" if len(keys) > len(names) else ""
+    return ", ".join(names) + more
 
 
 def _keys_in_arguments(ctx: click.Context) -> list[tuple[bytes, bool]]:

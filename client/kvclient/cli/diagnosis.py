@@ -10,7 +10,7 @@ from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, split_
 from kvclient._connection.process import start_thread
 from kvclient.model.results import Member
 
-TIMEOUT_S: Final = 1.0  # of a diagnosis, which only delays the error
+TIMEOUT_S: Final = 1.0  # short, because a diagnosis delays the error message
 _LOCAL_NODES: Final = 5
 _PORTS_PER_LOCAL_NODE: Final = 10
 
@@ -20,15 +20,15 @@ def advise_on_default_endpoint() -> str | None:
     host, first_port = split_endpoint(DEFAULT_ENDPOINT)
     advice = "this is the default address: start kv-server, or name your nodes with --endpoints or KV_ENDPOINTS"
     ports = (first_port + _PORTS_PER_LOCAL_NODE * index for index in range(1, _LOCAL_NODES))
-    if others := [f"{host}:{port}" for port in ports if is_listening(f"{host}:{port}")]:
-        advice += (
-            f". For the nodes that run on this machine: export KV_ENDPOINTS={','.join([DEFAULT_ENDPOINT, *others])}"
-        )
+    others = [f"{host}:{port}" for port in ports if is_listening(f"{host}:{port}")]
+    if others:
+        endpoints = ",".join([DEFAULT_ENDPOINT, *others])
+        advice += f". For the nodes that run on this machine: export KV_ENDPOINTS={endpoints}"
     return advice
 
 
 def describe_missing_quorum(members: Sequence[Member]) -> str | None:
-    """Name the voters that the responding node lacks for a quorum, as the console does. None if it lacks none."""
+    """Name the voters that the responding node cannot reach, or return None if it reaches a quorum."""
     voters = [member for member in members if member.role in ("leader", "voter")]
     missing = [member for member in voters if not member.release]  # only a connected member's release is known
     reachable = len(voters) - len(missing)

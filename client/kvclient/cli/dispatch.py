@@ -17,20 +17,24 @@ class LazyCommands(UserDict[str, Any]):
     """
 
     def __init__(self, modules: Mapping[str, str]) -> None:
-        super().__init__({name: module for module, names in modules.items() for name in names.split()})
+        super().__init__()
+        for module, names in modules.items():
+            for name in names.split():
+                self.data[name] = module
 
     def __getitem__(self, name: str) -> click.Command:
         entry: click.Command | str = self.data[name]
         if isinstance(entry, click.Command):
             return entry
-        members = vars(importlib.import_module(f"kvclient.cli.{entry}")).values()
+        module = importlib.import_module(f"kvclient.cli.{entry}")
+        members = vars(module).values()
         return next(each for each in members if isinstance(each, click.Command) and each.name == name)
 
 
 def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> list[str]:
     """Move the options of `root` ahead of the command's name, which is the only place where click accepts them.
 
-    Nothing moves from behind `--`, or from behind the name of a program to run, for which it may have been meant.
+    Options after `--`, or after the name of a program to run, stay in place: they may be meant for that program.
     """
     moved: list[str] = []
     kept: list[str] = []
@@ -49,8 +53,9 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
             needs_value = owner is not None and word == flag
             value = list(islice(words, 1)) if needs_value else []
             if owner is root and needs_value and not value:
-                return [word]  # for click to report; moved, it would take the command's name as its value
-            (moved if owner is root else kept).extend([word, *value])
+                return [word]  # click reports the missing value; a moved option would take the command's name for it
+            destination = moved if owner is root else kept
+            destination.extend([word, *value])
         else:
             kept.append(word)
             if isinstance(command, click.Group):

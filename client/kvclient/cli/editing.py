@@ -40,9 +40,14 @@ def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bo
       kv-client cas --absent leader alice
       kv-client cas --keep-ttl session/ada here away
     """
-    if len(values) != (1 if absent else 2):
-        raise click.UsageError("--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW")
-    result, found = _swap(settings.connect(), key, None if absent else values[0], values[-1], keeps_lease=keep_ttl)
+    if absent and len(values) != 1:
+        raise click.UsageError("--absent takes KEY NEW")
+    if not absent and len(values) != 2:
+        raise click.UsageError("cas takes KEY OLD NEW, or --absent KEY NEW")
+    old = None if absent else values[0]
+    new = values[-1]
+
+    result, found = _swap(settings.connect(), key, old, new, keeps_lease=keep_ttl)
     render.print_cas(result, settings.output)
     if not result.succeeded:
         if found is None:
@@ -58,16 +63,18 @@ def _swap(
     """Write `new` if the value is `old`, where None means absent. Return the result, and the key as it was found."""
     lease = 0
     while True:
-        transaction = client.txn().when(Compare.absent(key) if old is None else Compare.value(key) == old)
+        is_unchanged = Compare.absent(key) if old is None else Compare.value(key) == old
+        transaction = client.txn().when(is_unchanged)
         if keeps_lease:
             transaction.when(Compare.lease(key) == lease)
         result = transaction.then(Get(key), Put(key, new, lease)).otherwise(Get(key)).commit()
+
         read = result.results[0]
         assert isinstance(read, RangeResult)
         found = next(iter(read), None)
         if result.succeeded or found is None or found.value != old:
             return replace(result, results=result.results[-1:]), found
-        lease = found.lease  # only the lease was other than assumed
+        lease = found.lease  # only the lease comparison failed, so try again with the key's actual lease
 
 
 @click.command()
@@ -93,9 +100,11 @@ def edit(settings: Settings, key: bytes) -> None:
     client = settings.connect()
     current = client.get(key)
     old = b"" if current is None else current.value
+
     path = _create_draft(key, old)
     has_succeeded = _run_editor(path)
     new = _read_draft(path, old)
+
     is_unsaved = new not in (old, b"")
     try:
         if not has_succeeded:
@@ -105,7 +114,8 @@ def edit(settings: Settings, key: bytes) -> None:
             return
         if not new:
             fail(ExitCode.NEGATIVE_RESULT, "the file is empty, so nothing was written; use del KEY, or put KEY ''")
-        result, found = _swap(client, key, None if current is None else old, new, keeps_lease=True)
+        expected = None if current is None else old
+        result, found = _swap(client, key, expected, new, keeps_lease=True)
         if not result.succeeded:
             change = "was deleted or expired" if found is None else f"was changed in revision {found.mod_revision}"
             fail(ExitCode.NEGATIVE_RESULT, f"{preview(key)} {change} while you edited it, so nothing was written")
@@ -119,7 +129,10 @@ def edit(settings: Settings, key: bytes) -> None:
 
 
 def _create_draft(key: bytes, value: bytes) -> Path:
-    """Write a file that ends like `key`, for syntax highlighting. Its private directory hides swap files too."""
+    """Write `value` to a temporary file whose name ends like `key`, so that editors highlight its syntax.
+
+    The file gets a private directory, which also hides the editor's swap files from other users.
+    """
     name = re.sub(rb"[^\w.-]", b"_", key[-_FILE_NAME_LENGTH_MAX:]).decode()
     try:
         path = Path(tempfile.mkdtemp(prefix="kv-edit-"), f"kv-{name}")
@@ -136,7 +149,7 @@ def _run_editor(path: Path) -> bool:
     if sys.platform == "win32":
         command = f'call {editor or "notepad"} "{path}"'
     else:
-        # Ctrl-C is the editor's to interpret. `system` ignores it in this process, and the trap does in the shell.
+        # Leave Ctrl-C to the editor: `system` ignores it in this process, and the trap ignores it in the shell.
         command = f"trap : INT QUIT; {editor or 'vi'} {shlex.quote(str(path))}"
     return os.system(command) == 0  # noqa: S605  # the user's own command
 
@@ -149,4 +162,5 @@ def _read_draft(path: Path, old: bytes) -> bytes:
         fail(ExitCode.FAILED, f"cannot read {path}, so nothing was written: {error.strerror}")
     if old.endswith(b"\n"):
         return new
-    return new.removesuffix(b"\r\n" if new.endswith(b"\r\n") and not old.endswith(b"\r") else b"\n")
+    has_gained_crlf = new.endswith(b"\r\n") and not old.endswith(b"\r")
+    return new.removesuffix(b"\r\n" if has_gained_crlf else b"\n")

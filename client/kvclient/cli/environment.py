@@ -54,11 +54,13 @@ def exec_(
     if not all(prefix):
         raise click.UsageError("--prefix is empty, which would pass every key; name a folder such as app/")
     check_command(command)
+
     folders = [to_folder(each) for each in prefix]
     denials.note_keys((folder, True) for folder in folders)
     to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
     with settings.connect() as client:
         variables = _read_variables(client, folders, to_name)
+
     try:
         replace_process(command, variables)
     except OSError as error:

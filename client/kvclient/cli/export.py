@@ -102,11 +102,13 @@ def export(
     prefix = to_folder(prefix)
     denials.note_keys([(prefix, True)])
     _check_document(document, file, file_format)
+
     layers = [_read_layer(source, prefix, document) for source in sources]
     bases = [layer.tree for layer in layers if layer.tree is not None]
     has_json_lines = file_format == "jsonl" or len(bases) < len(layers)
     if layers and has_json_lines:
         raise click.UsageError("an export with several files cannot use JSON Lines; use YAML or JSON")
+
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
         interrupt_on_termination() if can_handle_signals else nullcontext(),  # to remove an unfinished file
@@ -119,7 +121,7 @@ def export(
 
 
 def _choose_output_format(file: str) -> str:
-    """Return the format that the name implies. Do not let the default replace a file such as app.properties."""
+    """Return the format that the file's name implies. Exit if the default, JSON Lines, would overwrite other data."""
     file_format = formats.format_of(file)
     is_default = file_format == "jsonl" and not file.endswith((".jsonl", ".ndjson"))
     if is_default and files.has_contents(file):
@@ -137,7 +139,7 @@ def _check_document(document: int | None, name: str, file_format: str) -> None:
 
 
 def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, None, None]:
-    """Yield all keys, with a progress bar. Then name the temporary ones, which the caller must leave out."""
+    """Yield all keys, with a progress bar. Then report the keys with a lease, which the caller must leave out."""
     revision = moment if isinstance(moment, int) else client.revision_at(moment)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
     with plans.TemporaryKeys() as left_out, _export_progress(summary.count) as advance:
@@ -168,7 +170,7 @@ def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
                     output.write(formats.encode_line(kv.key, kv.value))
                     is_empty = False
         except (KvError, KeyboardInterrupt):
-            if not is_empty:  # what went into a pipe cannot be taken back, so make it unfit for `import`
+            if not is_empty:  # lines that went into a pipe cannot be taken back, so add one that `import` rejects
                 output.write(formats.INCOMPLETE_LINE)
             raise
         finally:
@@ -188,12 +190,14 @@ def _export_tree(
         fail(ExitCode.FAILED, f"cannot read {file}: {error.strerror}")
     if not values:
         _report_no_keys(prefix, file)
+
     try:
         result = formats.write_tree(
             values, file_format, prefix, existing=existing, bases=bases, document=document, ignored_keys=temporary_keys
         )
     except formats.FormatError as error:
         fail(ExitCode.FAILED, f"{file} was left as it is: {error}" if existing else str(error))
+
     if result.data != existing:
         with files.open_output(file, keep_mode=bool(existing)) as output:
             output.write(result.data)
@@ -269,12 +273,14 @@ def import_(
         raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
     if prefix is not None:
         check_prefix(to_folder(prefix), allows_all=allows_all)
+
     folder = to_folder(prefix or b"")
     denials.note_keys([(folder, True)])
     sources = [_open_source(path, file_format) for path in paths or ["-"]]
     for source in sources:
         _check_document(document, source.name, source.file_format)
     name = " with ".join(source.name for source in sources)
+
     values: dict[bytes, bytes] = {}
     streamed_lines = 0
     can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
@@ -283,6 +289,7 @@ def import_(
             streamed_lines = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
     else:
         values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
+
     if streamed_lines:
         tally = _import_stream(settings, sources[0].file, streamed_lines, dry_run=dry_run, show_values=show_values)
     elif values:
@@ -294,6 +301,7 @@ def import_(
     else:
         print_error(f"{name} has no keys, so nothing was written")
         return
+
     tally.report(settings)
     if exit_code and tally.count:
         sys.exit(ExitCode.NEGATIVE_RESULT)
@@ -350,6 +358,7 @@ def _import_at_once(
         denials.note_keys((key, False) for key in values)
     put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
     plan = put(dry_run=True)
+
     deleted = sum(item.new is None for item in plan.differences)
     question = f"Import, and delete {plans.count_keys(deleted)}?" if deleted and not yes else None
     folder = folder or undo.common_folder([item.key for item in plan.differences])
@@ -371,6 +380,7 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
         task = progress.add_task("import", total=count, note="")
         if dry_run or settings.output == "json":
             progress.live.stop()  # it would divert standard output to the terminal
+
         try:
             for step in split_into_steps(formats.parse_lines(source, b""), lambda pair: pair):
                 denials.note_keys((key, False) for key, _ in step)
@@ -395,7 +405,7 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
 
 @dataclass(slots=True)
 class _Tally:
-    """What the plans of an import have changed so far."""
+    """The changes that an import has made so far, over all its plans."""
 
     folder: bytes | None = None  # holds all changed keys
     count: int = 0
@@ -416,7 +426,8 @@ class _Tally:
         if settings.output == "json":
             return
         if self.revisions:
-            when = f"{'in' if len(self.revisions) == 1 else 'by'} revision {self.revisions[-1]}"
+            preposition = "in" if len(self.revisions) == 1 else "by"
+            when = f"{preposition} revision {self.revisions[-1]}"
             click.echo(f"changed {plans.count_keys(self.count)} {when}; to undo: {self.undo_command(settings)}")
         elif not self.count:
             click.echo("nothing to change")

@@ -1,4 +1,4 @@
-"""Opens the files of `kv-client import` and `export`, so that a failure leaves no half of one behind."""
+"""Opens the files of `kv-client import` and `export`. A failed export leaves no partly written file."""
 
 import errno
 import os
@@ -46,7 +46,7 @@ def _is_stream(path: str) -> bool:
 
 @contextmanager
 def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
-    """Open standard output, a device or a pipe, or else a file that takes the place of `path` if the block succeeds.
+    """Open `path` for writing. A regular file is replaced only if the block succeeds; a stream is written directly.
 
     Args:
         keep_mode: Keep the permissions of the existing file, instead of letting only the owner read it.
@@ -64,6 +64,7 @@ def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _replacing(path: Path, *, keep_mode: bool) -> Iterator[IO[bytes]]:
+    """Yield a temporary file, and then rename it to `path`, or copy it there if the directory is not writable."""
     is_beside_path = os.access(path.parent, os.W_OK) or not path.exists()
     descriptor, name = tempfile.mkstemp(dir=path.parent if is_beside_path else None, prefix=".kv-export-")
     temporary = Path(name)  # only its owner can read it
@@ -102,7 +103,7 @@ def _move(source: Path, path: Path) -> None:
 
 
 def _overwrite(source: Path, path: Path) -> None:
-    """Copy `source` into the existing file. Grow that first, so that a full disk leaves its old contents."""
+    """Copy `source` into the existing file `path`. Extend `path` first, so that a full disk leaves its old contents."""
     old_size = path.stat().st_size
     with source.open("rb") as contents:
         contents.seek(old_size)

@@ -86,7 +86,8 @@ def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
     """
     named = settings.connect(spreads=watch).group(name)
     with until_interrupted():
-        for index, members in enumerate(named.watch() if watch else [named.members()]):
+        listings = named.watch() if watch else [named.members()]
+        for index, members in enumerate(listings):
             if index and settings.output != "json":
                 click.echo()
             render.print_group(members, settings.output)

@@ -41,7 +41,9 @@ def _select(key: bytes, *, prefix: bool) -> bytes:
 def _parse_revisions(_ctx: click.Context, _param: click.Parameter, lists: tuple[str, ...]) -> list[int] | None:
     """Join the comma-separated lists of a repeated option. Return None if it is not given."""
     parse = click.IntRange(2, INT64_MAX)  # revision 1 is the empty store
-    return [parse(part) for text in lists for part in text.split(",")] or None
+    if not lists:
+        return None
+    return [parse(part) for part in ",".join(lists).split(",")]
 
 
 @click.command()
@@ -66,20 +68,28 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
     client = settings.connect()
     if since is not None:
         _warn_if_compacted(client, key, since)
+
     rows = []
     is_empty = True
     for event in client.history(key, prefix=prefix, since=since):
         is_empty = False
-        time = event.time and format_time(event.time)
+        time = format_time(event.time) if event.time else None
         if settings.output == "json":
             render.print_json({**render.event_json(event), "time": time, "author": event.author})
             continue
-        row = [str(event.revision), time or "-", to_printable(event.author.encode()) or "-"]
-        row += [render.event_type(event), to_printable(event.key), to_printable(event.value or b"")]
+        row = [
+            str(event.revision),
+            time or "-",
+            to_printable(event.author.encode()) or "-",
+            render.event_type(event),
+            to_printable(event.key),
+            to_printable(event.value or b""),
+        ]
         if settings.output == "table":
             rows.append(row)
         else:
             click.echo("\t".join(row))
+
     if rows:
         render.print_table(("revision", "time", "author", "event", "key", "value"), rows)
     if is_empty:
@@ -119,10 +129,12 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
     try:
         result = client.diff(key, since, until, prefix=prefix)
     except Compacted as error:
-        if isinstance(since, int) or until is not None or not error.compact_revision:
+        is_time_until_now = not isinstance(since, int) and until is None
+        if not is_time_until_now or not error.compact_revision:
             raise
         result = client.diff(key, error.compact_revision, prefix=prefix)
         print_error(f"warning: showing only the changes after revision {result.since}, because {error.message}")
+
     if settings.output == "json":
         render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:
@@ -187,6 +199,7 @@ def rollback(
     check_prefix(key, allows_all=allows_all)
     if to is not None and changes:
         raise click.UsageError("--to and --change are mutually exclusive")
+
     client = settings.connect()
     roll_back = partial(client.rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
     plan = roll_back(to, dry_run=True)
@@ -197,6 +210,7 @@ def rollback(
         plan = plans.show_and_commit(
             plan, commit, question=question, dry_run=dry_run, output=settings.output, show_values=show_values
         )
+
     if settings.output == "json":
         return
     if plan.revisions:

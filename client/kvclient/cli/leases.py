@@ -219,7 +219,8 @@ def elect(
       kv-client elect scheduler 10.0.0.7:8080 -- ./scheduler
       kv-client elect --listen scheduler
     """
-    if listen == (value is not None):
+    is_candidate = value is not None
+    if listen == is_candidate:
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME")
     client = settings.connect()
     with until_interrupted(), interrupt_on_termination():

@@ -33,16 +33,19 @@ def ls(settings: Settings, folder: bytes) -> None:
       kv-client get --prefix app/ --keys-only    # all levels
     """
     client = settings.connect()
-    prefix = folder and folder.removesuffix(b"/") + b"/"
+    prefix = folder.removesuffix(b"/") + b"/" if folder else b""
     names = _list_folder(client, prefix)
     first = next(names, None)
     if first is None and folder != prefix and _is_readable_key(client, folder):
         first = folder
     names = chain([first] if first else [], names)
+
     if settings.output == "json":
-        render.print_json(
-            [{**render.text_field("key", name), "folder": name.endswith(b"/") and name != prefix} for name in names]
-        )
+        entries = []
+        for name in names:
+            is_folder = name.endswith(b"/") and name != prefix
+            entries.append({**render.text_field("key", name), "folder": is_folder})
+        render.print_json(entries)
     else:
         for name in names:
             click.echo(to_printable(name))
@@ -58,7 +61,7 @@ def _is_readable_key(client: Client, key: bytes) -> bool:
 
 
 def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:
-    """Yield the full names of the keys and subfolders in order. A page that ends in a subfolder skips its rest."""
+    """Yield the full names of the keys and subfolders, in order."""
     end = prefix_range(folder).range_end if folder else None
     start = folder
     revision = 0
@@ -70,7 +73,10 @@ def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:
         yield from (folder + entry for entry in entries)
         if not page.more:
             return
+
         last = entries[-1]
-        start = folder + (prefix_range(last).range_end if last.endswith(b"/") else last + b"\0")
+        # If the page ends inside a subfolder, skip the rest of that subfolder.
+        after_last = prefix_range(last).range_end if last.endswith(b"/") else last + b"\0"
+        start = folder + after_last
         revision = revision or page.revision
         limit = min(_PAGE_KEYS_MAX, _KEYS_PER_ENTRY * len(entries))

@@ -54,7 +54,8 @@ def usage(settings: Settings, prefix: bytes, *, limit: int) -> None:
       kv-client usage
       kv-client -o json usage /registry/
     """
-    render.print_usage(settings.connect().maintenance.usage(prefix)[:limit], settings.output)
+    largest_first = settings.connect().maintenance.usage(prefix)
+    render.print_usage(largest_first[:limit], settings.output)
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)
@@ -116,6 +117,7 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
         is_comparable = len(compact_revisions) <= 1
         if is_corrupt or is_comparable:
             break
+
     render.print_hashes(hashes, settings.output)
     fail_on_errors(item.error for item in hashes)
     if is_corrupt:

@@ -39,7 +39,8 @@ def list_members(settings: Settings) -> None:
       kv-client member list
       kv-client -o json member list
     """
-    render.print_members(settings.connect().members(serializable=True), settings.output, settings.connection_options())
+    members = settings.connect().members(serializable=True)
+    render.print_members(members, settings.output, settings.connection_options())
 
 
 @member.command()

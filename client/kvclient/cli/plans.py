@@ -17,6 +17,12 @@ _COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}
 _MATCHED_LINES_MAX: Final = 5000  # difflib takes quadratic time
 _NAMED_KEYS_MAX: Final = 10
 
+
+def _should_show_values(_context: click.Context, _option: click.Parameter, is_given: bool) -> bool:
+    is_terminal = sys.stdout is not None and sys.stdout.isatty()
+    return is_given or is_terminal
+
+
 YES_OPTION: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 DRY_RUN_OPTION: Final = click.option(
     "--dry-run", is_flag=True, help="Only show the changes. Needs no permission to write."
@@ -24,7 +30,7 @@ DRY_RUN_OPTION: Final = click.option(
 SHOW_VALUES_OPTION: Final = click.option(
     "--show-values",
     is_flag=True,
-    callback=lambda _context, _option, is_given: is_given or (sys.stdout is not None and sys.stdout.isatty()),
+    callback=_should_show_values,
     help="Show values, which may be secret, even if the output is not a terminal.",
 )
 IN_STEPS_OPTION: Final = click.option(
@@ -68,11 +74,13 @@ def show_and_commit(
         click.echo(_summarize(plan))
     with TemporaryKeys() as left_out:
         left_out.add(*plan.leased_keys)
+
     if plan.differences and not dry_run:
-        if question and output == "json":
-            raise click.UsageError("with JSON output, pass --yes or --dry-run")
-        if question and not _confirm(question):
-            fail(ExitCode.NEGATIVE_RESULT, "nothing was written; answer y, or pass --yes")
+        if question:
+            if output == "json":
+                raise click.UsageError("with JSON output, pass --yes or --dry-run")
+            if not _confirm(question):
+                fail(ExitCode.NEGATIVE_RESULT, "nothing was written; answer y, or pass --yes")
         plan = commit(unchanged_since=plan.base_revision)
     if output == "json":
         render.print_json(plan_json(plan, show_values=show_values))
@@ -100,14 +108,16 @@ def differences_json(differences: Iterable[Difference], *, show_values: bool = T
     """Convert differences to JSON."""
     hidden_fields = () if show_values else ("value", "value_base64")
 
-    def convert(kv: KeyValue) -> dict[str, Any]:
+    def convert(kv: KeyValue | None) -> dict[str, Any] | None:
+        if kv is None:
+            return None
         return {name: field for name, field in render.kv_json(kv).items() if name not in hidden_fields}
 
     return [
         {
             **render.text_field("key", item.key),
-            "old": item.old and convert(item.old),
-            "new": item.new and convert(item.new),
+            "old": convert(item.old),
+            "new": convert(item.new),
         }
         for item in differences
     ]
@@ -135,12 +145,14 @@ def print_differences(differences: Iterable[Difference]) -> None:
             click.secho(f"{sign} {to_printable(item.key)} ({_origin(kv)})", bold=True)
         old = _lines(item.old)
         new = _lines(item.new)
-        if max(len(old), len(new)) > _MATCHED_LINES_MAX:
+        line_count = max(len(old), len(new))
+        if line_count > _MATCHED_LINES_MAX:
             lines = [*(b"-" + line for line in old), *(b"+" + line for line in new)]
         else:
             lines = list(difflib.diff_bytes(difflib.unified_diff, old, new, lineterm=b""))[2:]  # without file names
         for line in map(to_printable, lines):
-            if not line.startswith("@") or max(len(old), len(new)) > 1:
+            is_hunk_header = line.startswith("@")
+            if line_count > 1 or not is_hunk_header:
                 click.secho(line, fg=_COLORS.get(line[0]))
 
 
@@ -154,13 +166,17 @@ def _summarize(plan: Plan) -> str:
 
 def _name_keys(first: Iterable[bytes], count: int) -> str:
     names = [preview(key) for key in first]
-    return ", ".join(names) + (f" and {count - len(names)} more" if count > len(names) else "")
+    more = f" and {count - len(names)} more" if count > len(names) else ""
+    return ", ".join(names) + more
 
 
 def _confirm(question: str) -> bool:
     """Ask on stderr. Unlike `click.confirm`, take the end of the input as a no rather than as an interrupt."""
     click.echo(f"{question} [y/N] ", nl=False, err=True)
-    return sys.stdin is not None and sys.stdin.readline().strip().lower() in {"y", "yes"}
+    if sys.stdin is None:
+        return False
+    answer = sys.stdin.readline()
+    return answer.strip().lower() in {"y", "yes"}
 
 
 def _origin(kv: KeyValue | None) -> str:

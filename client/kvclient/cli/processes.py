@@ -1,4 +1,4 @@
-"""Runs the user's commands. One that runs under a lock, a leadership or a membership ends before that does."""
+"""Runs the user's commands. A command under a lock or a leadership is stopped before its lease can expire."""
 
 import os
 import select
@@ -18,7 +18,7 @@ from kvclient.cli import relay, supervisor
 from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, print_error, raise_interrupted, signal_of
 
 _GRACE_S: Final = 30.0  # between SIGTERM and SIGKILL while the lease is healthy; Kubernetes has the same default
-_NOTICE_SHARE: Final = 0.1  # the same, as a share of the TTL, if the lease is lost or running out
+_NOTICE_SHARE: Final = 0.1  # the share of the TTL between SIGTERM and SIGKILL if the lease is lost or running out
 _NOTICE_MAX_S: Final = 5.0
 _MARGIN_SHARE: Final = 0.05  # the share of the TTL that is left at SIGKILL
 _POLL_S: Final = 0.05
@@ -30,7 +30,7 @@ def _signals(*names: str) -> set[int]:
 
 _TERMINATIONS: Final = _signals("SIGTERM", "SIGHUP")
 _KEYSTROKES: Final = _signals("SIGINT", "SIGQUIT")
-# These act on this process as on any other, so a suspended job stops renewing its lease.
+# These signals act on `kv-client` itself, so a suspended job stops renewing its lease.
 _JOB_CONTROL: Final = _signals("SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGCONT")
 # The rest cannot be caught, or are about this process itself.
 _NOT_FORWARDED: Final = _JOB_CONTROL | _signals("SIGKILL", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
@@ -100,7 +100,8 @@ def _reporting_failure_to_start(command: Sequence[bytes]) -> Iterator[None]:
 def _handling(signal_numbers: Iterable[int], handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
     with ExitStack() as stack:
         for number in signal_numbers:
-            stack.callback(signal.signal, number, signal.signal(number, handler) or signal.SIG_DFL)
+            previous = signal.signal(number, handler)
+            stack.callback(signal.signal, number, previous or signal.SIG_DFL)
         yield
 
 
@@ -133,7 +134,7 @@ class _Schedule:
 
 
 def _is_keystroke(signal_number: int) -> bool:
-    """Return whether a terminal has sent the signal to the command too, which decides what it means, as editors do."""
+    """Return whether the signal is taken for a keystroke, which the terminal has sent to the command too."""
     return signal_number in _KEYSTROKES and _is_in_foreground()
 
 
@@ -155,7 +156,7 @@ def run_while_held(
     *,
     on_ending: Callable[[], None] = lambda: None,
 ) -> int:
-    """Run a command as it would run alone, and then release `holder`. Stop the command if that may be lost.
+    """Run a command as it would run alone, and then release `holder`. Stop the command if `holder` may be lost.
 
     `kvclient.cli.supervisor` says which of the command's processes are waited for, stopped or left running.
 
@@ -182,7 +183,8 @@ def run_while_held(
         if code is not None:
             holder.release()  # here, where a signal that was meant for the command cannot interrupt it
     if code is None:
-        if (loss := holder._inner.loss_error()) is not None:
+        loss = holder._inner.loss_error()
+        if loss is not None:
             raise loss
         fail(ExitCode.FAILED, "the command was stopped because its lease was not renewed in time; a longer --ttl helps")
     return code
@@ -213,8 +215,9 @@ def _catching(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
     """Yield a socket that receives a byte for each signal, which has no other effect."""
     with ExitStack() as stack:
         receiver, sender = map(stack.enter_context, socket.socketpair())
-        sender.setblocking(False)  # it takes no keywords
-        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(sender.fileno(), warn_on_full_buffer=False))
+        sender.setblocking(False)
+        previous_fd = signal.set_wakeup_fd(sender.fileno(), warn_on_full_buffer=False)
+        stack.callback(signal.set_wakeup_fd, previous_fd)
         with _handling(signal_numbers, lambda *_: None):
             yield receiver
 
@@ -227,7 +230,8 @@ def _run_supervised(
     on_ending: Callable[[], None],
 ) -> int | None:
     """Return the exit code, or None if the command was cut short. See `kvclient.cli.supervisor`."""
-    # The supervisor starts first, to inherit which signals are ignored. The command may yet handle those.
+    # The supervisor starts before `_handling`, so that it inherits which signals are ignored. Ignored signals are then
+    # forwarded too, because the command may install handlers for them.
     with (
         _supervisor(command, variables, schedule.notice_s) as (channel, forward),
         _handling(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
@@ -236,15 +240,16 @@ def _run_supervised(
         inputs = select.poll()
         inputs.register(channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
-        sent = None
+        sent_stop_at = None
         has_first_ended = False
         stop_code = None  # what replaces an exit code of 0, as decided by the first request to stop
         while True:
             stop_at = schedule.stop_at()
-            if stop_at != sent:
-                sent = stop_at
+            if stop_at != sent_stop_at:
+                sent_stop_at = stop_at
                 with suppress(ConnectionError):  # the supervisor has just ended
                     channel.send(supervisor.DEADLINE.pack(stop_at))
+
             ready = dict(inputs.poll(1000 * _POLL_S))
             for number in _received(signals):  # even if `ready` lacks them, as a signal is handled after `poll` ends
                 if number == signal.SIGTERM:
@@ -252,6 +257,7 @@ def _run_supervised(
                 if stop_code is None and number in supervisor.STOP_SIGNALS:
                     stop_code = -number if has_first_ended else 0
                 forward(number)
+
             if channel.fileno() not in ready:
                 continue
             match _receive_report(channel):
@@ -277,7 +283,10 @@ def _received(signals: socket.socket) -> bytes:
 
 
 def _warn_without_waiting(text: str) -> None:
-    """Print a warning unless stderr is full or broken. The command would pay for that with its lease or a SIGPIPE."""
+    """Print a warning, unless stderr is full or broken.
+
+    Blocking would keep new deadlines from the supervisor, and a SIGPIPE would be forwarded to the command.
+    """
     stderr = select.poll()
     stderr.register(2, select.POLLOUT)
     if stderr.poll(0) == [(2, select.POLLOUT)]:
@@ -309,8 +318,10 @@ def _supervisor(
             other_end.set_inheritable(True)
             mask = " ".join(map(str, blocked))
             arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
-            stack.enter_context(subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False))  # noqa: S603
+            process = subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False)  # noqa: S603
+            stack.enter_context(process)
             stack.callback(channel.shutdown, socket.SHUT_RDWR)
+
             relayer = subprocess.Popen(  # noqa: S603
                 [*python, relay.__file__],
                 bufsize=0,
@@ -326,7 +337,7 @@ def _supervisor(
 def _receive_report(channel: socket.socket) -> tuple[int, int, bytes]:
     try:
         report = channel.recv(supervisor.REPORT.size)
-    except ConnectionResetError:  # it left messages unread, which is reported once, ahead of what it has sent
+    except ConnectionResetError:  # raised once if the supervisor exited with messages unread; its reports follow
         report = channel.recv(supervisor.REPORT.size)
     if not report:
         supervisor.kill_descendants()
@@ -341,11 +352,12 @@ def _run_directly(
     signals: socket.socket,
     on_ending: Callable[[], None],
 ) -> int | None:
-    """Do the same for the command's first process alone, on a system that cannot keep track of its descendants."""
+    """Like `_run_supervised`, but only for the first process, on a system that cannot keep track of descendants."""
     with subprocess.Popen(command, env=variables, close_fds=False) as child:  # noqa: S603  # the user's own command
         signals.settimeout(_POLL_S)
         while child.poll() is None:
-            if (stop_at := schedule.stop_at()) <= clock():
+            stop_at = schedule.stop_at()
+            if stop_at <= clock():
                 child.terminate()
                 with suppress(subprocess.TimeoutExpired):
                     child.wait(stop_at + schedule.notice_s - clock())

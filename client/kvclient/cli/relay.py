@@ -2,7 +2,7 @@
 
 Ctrl-C, `kill %1` and systemd signal the command too, and many programs take a second signal as an order to skip their
 cleanup. The system does not tell a process who else got a signal. So this script runs in the same process group, with
-all signals blocked: what is pending here was sent to the job.
+all signals blocked: a signal that is pending here was sent to the whole job.
 
 It reads each signal of `kv-client` as one byte, and writes that byte and the answer to `kvclient.cli.supervisor`.
 """
@@ -20,7 +20,7 @@ def _main() -> None:
             time.sleep(_SPREAD_S)
         for_job = signal.sigpending()
         for number in numbers:
-            signal.sigtimedwait([number], 0)  # it is no longer pending
+            signal.sigtimedwait([number], 0)  # consumes the signal, if it is pending
             os.write(1, bytes([number, number in for_job]))
 
 

@@ -149,7 +149,9 @@ def print_members(results: Sequence[Member], output: str | None, connection_opti
     """Print one row per member, and for a pending upgrade the command that finishes it."""
     rows = [_member_row(member) for member in results]
     _print_rows(output, {"members": [_member_json(member) for member in results]}, MEMBER_COLUMNS, rows)
-    if output != "json" and (pending := describe_pending_upgrade(results)):
+    if output == "json":
+        return
+    if pending := describe_pending_upgrade(results):
         state, next_step = pending
         click.echo(f"{state}: {next_step} {connection_options}", err=output == "plain")  # scripts parse plain output
 
@@ -166,18 +168,15 @@ def print_added_member(member: Member, output: str | None) -> None:
 
 def print_names(kind: str, names: Sequence[str], output: str | None) -> None:
     """Print one name per line. `kind` is "users" or "roles"."""
-    _print_rows(output or "plain", {kind: names}, (kind,), [(to_printable(name.encode()),) for name in names])
+    rows = [(to_printable(name.encode()),) for name in names]
+    _print_rows(output or "plain", {kind: names}, (kind,), rows)
 
 
 def print_permissions(permissions: Sequence[Permission], output: str | None) -> None:
     """Print one row per permission."""
     rows = [(item.access, _describe_keys(item)) for item in permissions]
-    _print_rows(
-        output or "plain",
-        {"perm": [_permission_json(permission) for permission in permissions]},
-        ("access", "keys"),
-        rows,
-    )
+    document = {"perm": [_permission_json(permission) for permission in permissions]}
+    _print_rows(output or "plain", document, ("access", "keys"), rows)
 
 
 def _permission_json(permission: Permission) -> dict[str, str]:
@@ -193,7 +192,9 @@ def _describe_keys(permission: Permission) -> str:
         return f"key {key}"
     if end == b"\0":
         return "all keys" if permission.key <= b"\0" else f"from {key}"
-    return f"prefix {key}" if end == prefix_range(permission.key).range_end else f"range [{key}, {to_printable(end)})"
+    if end == prefix_range(permission.key).range_end:
+        return f"prefix {key}"
+    return f"range [{key}, {to_printable(end)})"
 
 
 def print_auth_status(status: AuthStatus, output: str | None) -> None:
@@ -204,7 +205,8 @@ def print_auth_status(status: AuthStatus, output: str | None) -> None:
 
 def print_ok(output: str | None, *, revision: int | None = None) -> None:
     """Print OK, or in JSON the revision if there is one."""
-    _print_result(output, {} if revision is None else {"header": {"revision": revision}}, b"OK")
+    document = {} if revision is None else {"header": {"revision": revision}}
+    _print_result(output, document, b"OK")
 
 
 def event_type(event: Event) -> str:
@@ -229,7 +231,10 @@ def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
 
 def print_leader(leader: KeyValue | None, output: str | None) -> None:
     """Print an election leader's value, or an empty line if there is no leader."""
-    _print_result(output, None if leader is None else kv_json(leader), b"" if leader is None else leader.value)
+    if leader is None:
+        _print_result(output, None, b"")
+    else:
+        _print_result(output, kv_json(leader), leader.value)
 
 
 def print_grant(status: LeaseStatus, output: str | None) -> None:
@@ -254,7 +259,8 @@ def print_time_to_live(status: LeaseStatus, output: str | None) -> None:
 def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
     """Print one row per alarm."""
     document = {"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in active]}
-    _print_rows(output or "plain", document, ALARM_COLUMNS, [(str(alarm.member_id), alarm.name) for alarm in active])
+    rows = [(str(alarm.member_id), alarm.name) for alarm in active]
+    _print_rows(output or "plain", document, ALARM_COLUMNS, rows)
 
 
 def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
@@ -267,25 +273,20 @@ def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
 def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
     """Print one row per prefix."""
     size = str if output == "plain" else _format_size
-    rows = [[to_printable(u.prefix), str(u.keys), size(u.live_bytes), size(u.history_bytes)] for u in results]
-    document = [
-        {**text_field("prefix", u.prefix), "keys": u.keys, "live_bytes": u.live_bytes, "history_bytes": u.history_bytes}
-        for u in results
-    ]
+    rows = []
+    document = []
+    for usage in results:
+        rows.append([to_printable(usage.prefix), str(usage.keys), size(usage.live_bytes), size(usage.history_bytes)])
+        counts = {"keys": usage.keys, "live_bytes": usage.live_bytes, "history_bytes": usage.history_bytes}
+        document.append({**text_field("prefix", usage.prefix), **counts})
     _print_rows(output, document, ("prefix", "keys", "live", "history"), rows)
 
 
 def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None:
     """Print one row per endpoint and caller."""
-    rows = [
-        [
-            *(report["endpoint"], to_printable(row["name"].encode()), row["kind"], str(row["connections"])),
-            *(f"{row['time_share']:.1%}", _format_size(row["held_bytes"]), f"{row['wait_share']:.1%}"),
-            *("yes" if row["is_slowed"] else "no", str(row["cut_offs"])),
-        ]
-        for report in reports
-        for row in report.get("callers", ())
-    ]
+    rows = []
+    for report in reports:
+        rows += [_caller_row(report["endpoint"], caller) for caller in report.get("callers", ())]
     _print_rows(output, reports, CALLER_COLUMNS, rows)
 
 
@@ -313,6 +314,20 @@ def _print_rows(output: str | None, document: object, columns: Sequence[str], ro
 def _key_row(kv: KeyValue) -> list[str]:
     numbers = (kv.version, kv.create_revision, kv.mod_revision)
     return [to_printable(kv.key), to_printable(kv.value), *map(str, numbers), f"{kv.lease:x}"]
+
+
+def _caller_row(endpoint: str, caller: dict[str, Any]) -> list[str]:
+    return [
+        endpoint,
+        to_printable(caller["name"].encode()),
+        caller["kind"],
+        str(caller["connections"]),
+        f"{caller['time_share']:.1%}",
+        _format_size(caller["held_bytes"]),
+        f"{caller['wait_share']:.1%}",
+        "yes" if caller["is_slowed"] else "no",
+        str(caller["cut_offs"]),
+    ]
 
 
 def _status_row(status: EndpointStatus, *, plain: bool) -> list[str]:

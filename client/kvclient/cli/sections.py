@@ -25,8 +25,7 @@ class SectionedGroup(SuggestingGroup):
             self.format_commands(ctx, formatter)
         width = max(map(len, self.commands))  # aligns the descriptions of all sections
         for heading, names in self.sections.items():
+            rows = [(name.ljust(width), self.commands[name].get_short_help_str(limit=200)) for name in names.split()]
             with formatter.section(heading):
-                formatter.write_dl(
-                    [(name.ljust(width), self.commands[name].get_short_help_str(limit=200)) for name in names.split()]
-                )
-        click.Command.format_options(self, ctx, formatter)  # a group's would list the commands again
+                formatter.write_dl(rows)
+        click.Command.format_options(self, ctx, formatter)  # `Group.format_options` would list the commands again

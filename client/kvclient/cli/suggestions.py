@@ -1,13 +1,14 @@
-"""Answers the command names that other tools have taught with the whole equivalent command."""
+"""Suggests the equivalent command line when the user types a command name from another tool, such as `set`."""
 
 import shlex
+from itertools import pairwise
 from typing import Final
 
 import click
 
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
-# For each name, the first replacement is chosen that the group has, and that accepts the other arguments.
+# The suggestion for a name is its first replacement that exists in the group and accepts the other arguments.
 _REPLACEMENTS: Final = {
     **dict.fromkeys(("set", "write", "store", "insert"), ("put",)),
     **dict.fromkeys(("read", "cat", "show"), ("get",)),
@@ -39,34 +40,48 @@ class SuggestingGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command, or raise a usage error."""
         is_unknown = args[0] not in self.commands and not ctx.resilient_parsing
-        if is_unknown and (corrected := self._correct(args)) is not None:
+        corrected = self._correct(args) if is_unknown else None
+        if corrected is not None:
             before = _without_password(ctx.meta[_COMMAND_LINE][: -len(args)])
             command = shlex.join([str(ctx.find_root().info_name), *before, *corrected])
             ctx.fail(f"No such command {args[0]!r}. Did you mean `{command}`?")
         return super().resolve_command(ctx, args)
 
     def _correct(self, args: list[str]) -> list[str] | None:
+        """Return `args` with a command of this group in place of the unknown name, or None if there is none."""
         name_words = 2 if " ".join(args[:2]) in _REPLACEMENTS else 1
         name = " ".join(args[:name_words]).lower()
         rest = args[name_words:]
         candidates = [shlex.split(text) for text in _REPLACEMENTS[name]] if name in _REPLACEMENTS else [[name]]
         known = [[*words, *rest] for words in candidates if words[0] in self.commands]
-        return next(filter(self._accepts, known), known[0] if known else None)
+        for words in known:
+            if self._accepts(words):
+                return words
+        return known[0] if known else None
 
     def _accepts(self, words: list[str]) -> bool:
         """Return whether the command `words[0]` has the options in `words`, and finds the arguments that it needs."""
         parameters = self.commands[words[0]].params
         required = sum(isinstance(each, click.Argument) and each.required for each in parameters)
-        options = [each for each in parameters if isinstance(each, click.Option)]
-        takes_value = {flag for option in options if not option.is_flag for flag in option.opts}
-        given = sum(not word.startswith("-") for word in words[1:]) - sum(word in takes_value for word in words)
-        flags = {word.partition("=")[0] for word in words if word.startswith("--")}
-        return given >= required and flags <= {flag for option in options for flag in option.opts}
+        known_flags: set[str] = set()
+        flags_with_value: set[str] = set()
+        for parameter in parameters:
+            if isinstance(parameter, click.Option):
+                known_flags.update(parameter.opts)
+                if not parameter.is_flag:
+                    flags_with_value.update(parameter.opts)
+
+        plain_words = [word for word in words[1:] if not word.startswith("-")]
+        option_values = sum(word in flags_with_value for word in words)
+        has_enough_arguments = len(plain_words) - option_values >= required
+        given_flags = {word.partition("=")[0] for word in words if word.startswith("--")}
+        return has_enough_arguments and given_flags <= known_flags
 
 
 def _without_password(options: list[str]) -> list[str]:
     """Reduce `--user NAME:PASSWORD` to `--user NAME`, which prompts for the password."""
-    return [
-        word.partition(":")[0] if previous == "--user" or word.startswith("--user=") else word
-        for previous, word in zip(["", *options], options, strict=False)
-    ]
+    words = []
+    for previous, word in pairwise(["", *options]):
+        names_user = previous == "--user" or word.startswith("--user=")
+        words.append(word.partition(":")[0] if names_user else word)
+    return words

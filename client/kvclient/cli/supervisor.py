@@ -1,10 +1,10 @@
-"""A process between `kv-client` and the command that it runs, which keeps track of all its processes. Linux only.
+"""A process between `kv-client` and the user's command, which tracks all of the command's processes. Linux only.
 
 It is a process of its own so that it still acts when `kv-client` is suspended or killed. As a *subreaper* it inherits
 the command's orphans, so that a process cannot escape by starting a new session or by losing its parent. The command
-needs no process group of its own then: it stays in that of `kv-client`, and uses the terminal like any other job.
+can therefore stay in the process group of `kv-client`, and use the terminal like any other job.
 
-How the command's first process ends decides what happens to the others. A *daemon* is one in a session of its own.
+How the command's first process ends decides what happens to the others. A *daemon* is a process in its own session.
 
     the first process                            daemons         the rest
     exits with 0                                 left running    waited for
@@ -12,13 +12,20 @@ How the command's first process ends decides what happens to the others. A *daem
     dies of a signal                             stopped         stopped
 
 A plain script dies of the signal that tells it to stop. If `kv-client` got that signal too, the daemons that were
-already orphans are left running. One that still had its parent, as under `su -c`, was a step of the script.
+already orphans are left running. A daemon that still had its parent, as under `su -c`, counts as a step of the script.
 
-At the deadline, or if `kv-client` dies, all of them are stopped.
+At the deadline, or if `kv-client` dies, all processes are stopped.
 
-The arguments are the descriptor of a socket, the seconds between SIGTERM and SIGKILL at the deadline, the same before
-it, the signals that the command starts with blocked, and the command. The supervisor receives a `DEADLINE` first and
-after each renewal, and signals from `kvclient.cli.relay`. It sends `REPORT`s.
+The script's arguments are:
+
+1. the descriptor of a socket to `kv-client`;
+2. the seconds between SIGTERM and SIGKILL at the deadline;
+3. the seconds between SIGTERM and SIGKILL for orphans that are stopped before the deadline;
+4. the signals that are blocked when the command starts;
+5. the command and its arguments.
+
+On the socket, the supervisor receives a `DEADLINE` first and after each renewal, and signals from `kvclient.cli.relay`.
+It sends `REPORT`s.
 
 This file runs as a script, with all signals blocked. It imports little, because the lock is held while it starts.
 """
@@ -83,7 +90,9 @@ def stop_descendants(grace_s: float) -> None:
     kill_at = _now() + grace_s
     try:
         _signal_descendants(signal.SIGTERM, signal.SIGCONT)
-        while _reap()[1] and _now() < kill_at:
+        while _reap_and_check_for_children():
+            if _now() >= kill_at:
+                break
             time.sleep(_KILL_INTERVAL_S)
     finally:
         kill_descendants()
@@ -91,7 +100,7 @@ def stop_descendants(grace_s: float) -> None:
 
 def kill_descendants() -> None:
     """Kill all descendants of this process, and wait until they have ended."""
-    while _reap()[1]:
+    while _reap_and_check_for_children():
         _signal_descendants(signal.SIGKILL)  # again and again, since a process may fork just before it is hit
         time.sleep(_KILL_INTERVAL_S)
 
@@ -111,7 +120,8 @@ def _signal(pid: int, number: int) -> None:
 def _descendants() -> list[_Process]:
     """Return the descendants of this process, parents first."""
     children: dict[int, list[_Process]] = {}
-    for process in _look_up([int(name) for name in os.listdir("/proc") if name.isdecimal()]):
+    pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+    for process in _look_up(pids):
         children.setdefault(process.parent, []).append(process)
     descendants = children.pop(os.getpid(), [])
     for process in descendants:
@@ -136,7 +146,7 @@ def is_suspended(pid: int) -> bool:
 
 
 def _look_up(pids: list[int]) -> list[_Process]:
-    """Return those of the processes that still exist."""
+    """Return the status of each process in `pids` that still exists."""
     processes = []
     for pid in pids:
         with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as stat:
@@ -148,11 +158,18 @@ def _reap() -> tuple[dict[int, int], bool]:
     """Return the exit codes of the children that have ended, by pid, and whether any child is left."""
     exit_codes: dict[int, int] = {}
     try:
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            exit_codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                return exit_codes, True
+            exit_codes[pid] = os.waitstatus_to_exitcode(status)
     except ChildProcessError:
         return exit_codes, False
-    return exit_codes, True
+
+
+def _reap_and_check_for_children() -> bool:
+    _, has_children = _reap()
+    return has_children
 
 
 def _now() -> float:
@@ -175,7 +192,7 @@ class _Job:
         self._sessions = {os.getsid(0), first}  # the first process is no daemon, even if it starts a session
         self._orphans: list[_Process] = []  # those that must end before the job does
         self._adopted_at: dict[int, float] = {}  # by pid, for the children seen while the first process ran
-        self._detached_sessions: dict[int, set[int]] = {}  # by signal, those of the children before it first came
+        self._detached_sessions: dict[int, set[int]] = {}  # by signal: the children's sessions before it first arrived
         self._was_told_to_stop = False
         self._stopping: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
         self._settled_at: float | None = None  # set when `kv-client` has answered FIRST_ENDED
@@ -186,6 +203,7 @@ class _Job:
         """Pass on a signal that `kv-client` got, unless it has reached its recipient already."""
         if self._settled_at is None and number not in self._detached_sessions:
             self._detached_sessions[number] = self._sessions_before_signal(is_for_job=is_for_job)
+
         if self.exit_code is None:
             targets = {self._first}
         elif is_for_job and self._settled_at is None:  # the first process has had it, and may have ended of it
@@ -193,6 +211,7 @@ class _Job:
         else:
             targets = {child.pid for child in _children() if self._must_end(child)}
         reached = {each.pid for each in _descendants() if each.group == self._group} if is_for_job else set()
+
         if number in STOP_SIGNALS:
             self._was_told_to_stop = True
             recipients = _look_up([*targets, *reached])
@@ -207,7 +226,7 @@ class _Job:
 
     def advance(self) -> bool:
         """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
-        child_pids = _child_pids()  # before reaping, which tells whether the first process has left them
+        child_pids = _child_pids()  # before reaping, so that orphans of the first process's exit are never recorded
         exit_codes, has_children = _reap()
         has_just_ended = self.exit_code is None and self._first in exit_codes
         if has_just_ended:
@@ -215,6 +234,7 @@ class _Job:
         if self.exit_code is None:
             self._adopted_at = {pid: self._adopted_at.get(pid, _now()) for pid in child_pids}
             return True
+
         if not has_children or self._are_only_daemons_left():
             return False
         if has_just_ended:
@@ -238,18 +258,25 @@ class _Job:
         assert self.exit_code is not None, "the end of the first process decides"
         if process.session in self._sessions:
             return True
-        return self._died_of_signal and process.session not in self._detached_sessions.get(-self.exit_code, ())
+        if not self._died_of_signal:
+            return False
+        fatal_signal = -self.exit_code
+        return process.session not in self._detached_sessions.get(fatal_signal, ())
 
     def _sessions_before_signal(self, *, is_for_job: bool) -> set[int]:
         """Return the sessions of the children that this process had before the signal that it has just learned of."""
         if self.exit_code is None and not is_for_job:
             return {child.session for child in _children()}
-        # The signal has arrived ahead of the news, and may have made the latest orphans by killing their parents.
+        # The job got the signal before this process learned of it, so the newest orphans may have lost their parents
+        # to that signal.
         pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
         return {child.session for child in _look_up(pids)}
 
     def _are_only_daemons_left(self) -> bool:
-        """Update `_orphans`. One that forks and exits during the search is not missed, since it is not reaped yet."""
+        """Update `_orphans`, and return whether all remaining children may be left running.
+
+        An orphan that forks and exits during the search is not missed, since it has not been reaped yet.
+        """
         if self._announced_action and not self._must_stop:  # this wait can take hours, and a search reads all of /proc
             known = _look_up([orphan.pid for orphan in self._orphans])
             if any(self._must_end(orphan) and orphan.parent == os.getpid() for orphan in known):
@@ -266,6 +293,7 @@ class _Job:
             self._announce("killing")
         elif not self._was_told_to_stop:
             self._announce("stopping")
+
         for orphan in self._orphans:
             if is_overdue:
                 _signal(orphan.pid, signal.SIGKILL)
@@ -286,7 +314,7 @@ class _Job:
 
 
 def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: float) -> _Job:
-    """Start the command in this process's group, and leave that, out of reach of a SIGSTOP or SIGKILL for the job."""
+    """Start the command in this process's group. Then leave the group, to escape a SIGSTOP or SIGKILL for the job."""
     adopt_orphans(is_enabled=True)
     gate, gate_opener = os.pipe()
     child = os.fork()
@@ -296,9 +324,11 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
             os.read(gate, 1)
             restore_signals()
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-            _report(channel, NOT_STARTED, execute([os.fsencode(argument) for argument in command]))
+            error_number = execute([os.fsencode(argument) for argument in command])
+            _report(channel, NOT_STARTED, error_number)
         finally:
             os._exit(1)
+
     job = _Job(channel, first=child, grace_s=grace_s)
     os.setsid()
     for number in signal.sigpending():  # sent to the job, perhaps before the child existed
@@ -326,7 +356,7 @@ def restore_signals() -> None:
 
 
 def restore_locale(pid: int) -> None:
-    """Set LC_CTYPE as the process `pid` got it. Python changes it in the C locale, which cron jobs have (PEP 538)."""
+    """Reset LC_CTYPE to its value when process `pid` started. Python changes it in cron's C locale (PEP 538)."""
     with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as original:
         os.unsetenv("LC_CTYPE")
         for variable in original.read().split(b"\0"):
@@ -348,13 +378,14 @@ def _receive(channel: int) -> bytes:
 
 
 def _follow(job: _Job, channel: int, stop_at: float) -> float | None:
-    """Pass on signals until the job has ended, and return None. If it must be stopped first, return since when."""
+    """Pass on signals until the job ends, and return None. If it must be cut short, return when SIGTERM was due."""
     wakeups, wakeup_sender = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(wakeup_sender, warn_on_full_buffer=False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
     inputs = select.poll()
     inputs.register(channel, select.POLLIN)
     inputs.register(wakeups, select.POLLIN)
+
     while job.advance():
         left_s = stop_at - _now()
         if left_s <= 0:
@@ -380,12 +411,14 @@ def _main() -> None:
     notice_s = float(sys.argv[2])
     grace_s = float(sys.argv[3])
     blocked = [int(each) for each in sys.argv[4].split()]
+
     message = _receive(channel)
     stop_at = DEADLINE.unpack(message)[0] if message else 0.0
     if stop_at <= _now():
         _report(channel, CUT_SHORT)
         return
-    os.set_inheritable(channel, False)  # these take no keywords
+
+    os.set_inheritable(channel, False)
     os.set_blocking(channel, False)
     restore_locale(os.getppid())
     job = _start(channel, sys.argv[5:], blocked=blocked, grace_s=grace_s)

@@ -42,14 +42,16 @@ class TxnSyntaxError(ValueError):
 
 def parse_transaction(text: bytes) -> TransactionBuilder:
     """Parse a transaction, raising `TxnSyntaxError` if the text is invalid."""
-    blocks = [*_split_blocks(text), [], []]
-    for surplus in blocks[3:]:
+    blocks = [*_split_blocks(text), [], []]  # missing blocks are empty
+    comparisons, success, failure, *surplus_blocks = blocks
+    for surplus in surplus_blocks:
         for line_number, line in surplus:
             raise TxnSyntaxError(f"line {line_number}: unexpected {_excerpt(line)} after the third block")
+
     builder = TransactionBuilder()
-    builder.when(*(_parse_comparison(line_number, line) for line_number, line in blocks[0]))
-    builder.then(*(_parse_operation(line_number, line) for line_number, line in blocks[1]))
-    builder.otherwise(*(_parse_operation(line_number, line) for line_number, line in blocks[2]))
+    builder.when(*(_parse_comparison(line_number, line) for line_number, line in comparisons))
+    builder.then(*(_parse_operation(line_number, line) for line_number, line in success))
+    builder.otherwise(*(_parse_operation(line_number, line) for line_number, line in failure))
     return builder
 
 
@@ -70,7 +72,8 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
         pieces.append(line)
         quote = _quote_after(line, quote)
         if not quote:
-            blocks[-1].append((start_line, "\n".join(pieces).strip(" \t\r")))
+            statement = "\n".join(pieces).strip(" \t\r")
+            blocks[-1].append((start_line, statement))
             pieces = []
     if pieces:
         raise TxnSyntaxError(f"line {start_line}: unterminated {quote} quote")
@@ -101,11 +104,15 @@ def _parse_comparison(line_number: int, line: str) -> Comparison:
     (key,) = _split_words(line_number, match["key"])
     (operand,) = _split_words(line_number, match["operand"])
     is_numeric = target != "value"
-    if is_numeric and (not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX):
+    if is_numeric and not _is_int64(operand):
         raise TxnSyntaxError(f"line {line_number}: {target} must be compared with a number, not with {operand!r}")
     field = getattr(Compare, target)(key)
     comparison: Comparison = _RELATIONS[relation](field, int(operand) if is_numeric else to_bytes(operand))
     return comparison
+
+
+def _is_int64(text: str) -> bool:
+    return re.fullmatch(r"-?[0-9]{1,19}", text) is not None and abs(int(text)) <= INT64_MAX
 
 
 def _parse_operation(line_number: int, line: str) -> Operation:
@@ -125,7 +132,7 @@ def _parse_operation(line_number: int, line: str) -> Operation:
 
 
 def _split_words(line_number: int, text: str) -> list[str]:
-    """Split as `shlex.split` does, whose time is quadratic in the length of a word."""
+    """Split like `shlex.split`, but without taking quadratic time in the length of a word."""
     words: list[list[str]] = [[]]
     for part in _WORD_PART.finditer(text):
         match part.lastgroup:

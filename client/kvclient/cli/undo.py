@@ -12,19 +12,22 @@ from kvclient.model.keys import to_printable
 
 def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, prefix: bool) -> str:
     """Return the shell command that undoes what `revisions` did to a key or prefix, in the same cluster."""
-    options = ["--change", ",".join(map(str, revisions))]
     if prefix:
         key = key.partition(b"\0")[0]  # no argument can hold a zero byte; the revisions select the keys anyway
-    if prefix and to_folder(key) != key:
-        key += b"*"
+        if to_folder(key) != key:
+            key += b"*"  # or rollback would take the prefix for a folder
+
+    options = ["--change", ",".join(map(str, revisions))]
     if not key:
         options.append("--all")
     if len(revisions) > 1:
         options.append("--in-steps")
     options.append(settings.connection_options())
+
     word = _quote(key)
     arguments = [*options, "--", word] if key.startswith(b"-") else [word, *options]
-    return " ".join(["kv-client rollback --prefix" if prefix else "kv-client rollback", *arguments])
+    command = "kv-client rollback --prefix" if prefix else "kv-client rollback"
+    return " ".join([command, *arguments])
 
 
 @contextmanager
@@ -40,7 +43,8 @@ def reporting_partial_change(settings: Settings, key: bytes, *, prefix: bool) ->
 def common_folder(keys: Sequence[bytes]) -> bytes:
     """Return the deepest folder that holds all `keys`, or else their common prefix."""
     shared = os.path.commonprefix(keys) or b""  # noqa: RUF071  # keys are not paths
-    return shared[: shared.rfind(b"/") + 1] or shared
+    folder = shared[: shared.rfind(b"/") + 1]
+    return folder or shared
 
 
 def _quote(key: bytes) -> str:

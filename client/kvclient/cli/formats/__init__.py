@@ -39,6 +39,7 @@ __all__ = [
 READABLE: Final = ("yaml", "json", "toml", "env", "jsonl")
 WRITABLE: Final = ("yaml", "json", "jsonl")
 
+_FORMAT_ALIASES: Final = {"yml": "yaml", "ndjson": "jsonl"}
 _BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
 
 
@@ -46,20 +47,31 @@ class Export(NamedTuple):
     """The contents of an exported file, and what the user should know about it."""
 
     data: bytes
-    respelled_keys: list[bytes]  # whose values the file spells differently, as `[1, 2]` for `[1,2]`
-    removed_mappings: list[bytes]  # which went with their last keys
+    respelled_keys: list[bytes]  # keys whose values the file spells differently, such as `[1, 2]` for `[1,2]`
+    removed_mappings: list[bytes]  # mappings that were removed because none of their keys is left
 
 
 def format_of(path: str, *, first_line: bytes = b"") -> str:
     """Return the format that a file's name implies, by default JSON Lines."""
-    with suppress(FormatError):
-        if first_line.strip() and first_line == encode_line(*next(parse_lines([first_line], b""))):
-            return "jsonl"  # whatever its name, as after `export > keys.json`
+    if _is_exported_line(first_line):
+        return "jsonl"  # whatever the name, as after `export > keys.json`
     parts = os.path.basename(path).lower().split(".")
     for part in reversed(parts[1:]):  # as in .env.local and values.yaml.example
-        if (name := {"yml": "yaml", "ndjson": "jsonl"}.get(part, part)) in READABLE:
+        name = _FORMAT_ALIASES.get(part, part)
+        if name in READABLE:
             return name
     return "jsonl"
+
+
+def _is_exported_line(line: bytes) -> bool:
+    """Return whether `line` is spelled exactly as an export to JSON Lines would write it."""
+    if not line.strip():
+        return False
+    try:
+        key, value = next(parse_lines([line], b""))
+    except FormatError:
+        return False
+    return line == encode_line(key, value)
 
 
 def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | None = None) -> Layer:
@@ -71,7 +83,8 @@ def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | 
     with _limited_nesting():
         parsed = _parse(_decode(data), file_format, document)
         values = flatten(parsed.table, prefix)
-        return Layer(values, (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table)), parsed.table)
+        warnings = (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table))
+        return Layer(values, warnings, parsed.table)
 
 
 def write_tree(
@@ -98,6 +111,7 @@ def write_tree(
     may_stay_empty = bool(bases) and file_format == "yaml"
     if not text.strip() and not may_stay_empty:
         text = "{}\n"
+
     with _limited_nesting(), _without_garbage_collection():
         parsed = _parse(text, file_format, document)
         current = merge_trees([*bases, parsed.table], prefix)
@@ -105,14 +119,17 @@ def write_tree(
         wanted.update(values)
         if existing.strip() and wanted == current:
             return Export(existing, [], [])
+
         target = update_last_layer(bases, parsed.table, _to_settings(wanted, file_format, prefix))
         removed_mappings = list(_removed_mappings(parsed.table, target, prefix))
         text, parsed = _edit(text, parsed, target, file_format, document)
+
         imported = merge_trees([*bases, parsed.table], prefix)
         differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
         for key in differing_keys:
             if not _means_the_same(wanted.get(key), imported.get(key)):
                 raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
+
     if existing.startswith(_BYTE_ORDER_MARK.encode()):
         text = _BYTE_ORDER_MARK + text
     return Export(text.encode(), differing_keys, removed_mappings)
@@ -165,8 +182,9 @@ def _edit(text: str, parsed: Document, target: Table, file_format: str, document
         edited, result = edit_once(text, parsed)
         if result.table == target:
             return edited, result
-    # Either a string after `|` took in the comment below it, or an alias has the wrong value.
-    # Aliases come last, since the edit of its anchor may be all that one needs.
+
+    # Either a string after `|` has absorbed the comment below it, or an alias has the wrong value.
+    # Aliases are overridden last, because editing an anchor may already correct its aliases.
     text, parsed = edit_once(text, parsed, quote_lines=True)
     text, parsed = edit_once(text, parsed, quote_lines=True, overrides_aliases=True)
     if parsed.table != target:

@@ -20,7 +20,7 @@ class _Edit(NamedTuple):
     start: int
     end: int
     replacement: str
-    closes_up: bool = False  # whether to drop the white space that follows
+    closes_up: bool = False  # whether to drop the white space that follows the edit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class Editor:
 
     def _apply(self, edits: list[_Edit]) -> str:
         line_break = "\r\n" if "\r\n" in self.text else "\n"
-        sections: list[list[str]] = [[]]  # of the result, divided where an edit closes up
+        sections: list[list[str]] = [[]]  # the pieces of the result; a new section begins after each `closes_up` edit
         position = 0
         for edit in sorted(edits, key=lambda edit: (edit.start, edit.end)):
             sections[-1] += [self.text[position : edit.start], edit.replacement.replace("\n", line_break)]
@@ -55,6 +55,7 @@ class Editor:
             if edit.closes_up:
                 sections.append([])
         sections[-1].append(self.text[position:])
+
         first, *others = ("".join(section) for section in sections)
         return first + "".join(section.lstrip(" \r\n") for section in others)
 
@@ -87,9 +88,13 @@ class Editor:
         if not any(entry.is_merge for entry in old.written):
             yield from _align_by_name(old, new)
             return
+
         unwritten = dict(new.entries)
         for entry in old.written:
-            yield entry, entry if entry.is_merge else unwritten.pop(entry.name, None)
+            if entry.is_merge:
+                yield entry, entry
+            else:
+                yield entry, unwritten.pop(entry.name, None)
         for name, entry in unwritten.items():
             inherited = old.entries.get(name)
             if inherited is None or (self.overrides_aliases and inherited != entry):
@@ -112,6 +117,7 @@ class Editor:
         padding = source.removesuffix(source.lstrip(" \t"))
         if self.is_json:
             return _Edit(place.value_start, place.end, padding + self._write_json(parent, new))
+
         text = self._write_entry(parent, Entry("name", new))
         if isinstance(parent, Table):
             text = text.removeprefix("name:")
@@ -119,12 +125,14 @@ class Editor:
         elif parent.is_block:
             text = text.removeprefix("-")
             padding = " "  # further lines are aligned with the first
+
         first_line, line_break, other_lines = text.partition("\n")
         first_line = first_line.lstrip(" ")
         if place.anchor:
             first_line = f"&{place.anchor} {first_line}".rstrip(" ")
         if first_line:
             first_line = padding + first_line
+
         end = self._line_end(place.end) if parent.is_block else place.end
         comment = self.text[place.end : end]
         comment_above = _COMMENT_ABOVE_VALUE.match(source)
@@ -160,7 +168,7 @@ class Editor:
     def _add_and_remove_in_brackets(self, parent: Array | Table, pairs: list[Pair]) -> Iterator[_Edit]:
         separator = ",\n" + self._indentation(parent) if self._has_line_per_entry(parent) else ", "
         places = [_place(entry) for entry in parent.written]
-        # What follows an entry is its comma and its comment, which stay or go with it.
+        # The text up to the next entry is an entry's comma and comment, which are kept or removed with the entry.
         next_starts = {place: following.start for place, following in pairwise(places)}
         remaining = sum(after is not None for _, after in pairs)
         position = places[0].start
@@ -202,13 +210,18 @@ class Editor:
         return re.sub(r"\n(?=.)", "\n" + self._indentation(parent), text)
 
     def _indentation(self, parent: Array | Table) -> str:
-        return re.sub(r"\S", " ", self._line_before(_place(parent.written[0]).start))
+        return re.sub(r"\S", " ", self._line_before_first_entry(parent))
 
     def _has_line_per_entry(self, parent: Array | Table) -> bool:
-        return not self._line_before(_place(parent.written[0]).start).strip()
+        return not self._line_before_first_entry(parent).strip()
+
+    def _line_before_first_entry(self, parent: Array | Table) -> str:
+        first = _place(parent.written[0])
+        return self._line_before(first.start)
 
     def _line_before(self, position: int) -> str:
-        return self.text[self.text.rfind("\n", 0, position) + 1 : position]
+        line_start = self.text.rfind("\n", 0, position) + 1
+        return self.text[line_start:position]
 
     def _line_end(self, position: int) -> int:
         match = _LINE_END.search(self.text, position)
@@ -217,7 +230,7 @@ class Editor:
 
 
 def _align_by_name(old: Table, new: Table) -> Iterator[Pair]:
-    """Pair the entries of two mappings in the new order, which inside a list is part of the stored value."""
+    """Pair the entries of two mappings, in the order of `new`. Inside a list, order is part of the stored value."""
     positions = {name: position for position, name in enumerate(new.entries)}
     entries = list(new.entries.values())
     paired = 0

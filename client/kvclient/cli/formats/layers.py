@@ -11,7 +11,7 @@ from kvclient.cli.formats.update import update_tree
 
 
 class Layer(NamedTuple):
-    """The keys of one file, in the order of its `tree`, which JSON Lines lacks. A value is None for null."""
+    """The keys of one file, in the order of the leaves of `tree`. A value is None for null. JSON Lines has no tree."""
 
     values: Mapping[bytes, bytes | None]
     warnings: tuple[str, ...] = ()
@@ -37,6 +37,7 @@ def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
 
 
 def _folders_of(keys: Iterable[bytes]) -> set[bytes]:
+    """Return all folders above the keys, such as `a` and `a/b` for `a/b/c`."""
     return {key[: slash.start()] for key in keys for slash in re.finditer(b"/", key)}
 
 
@@ -48,23 +49,27 @@ def merge_trees(trees: Iterable[Table], prefix: bytes = b"") -> dict[bytes, byte
 def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, str]) -> Table:
     """Return a copy of `last` that gives `values` when it is read after `bases`.
 
-    A setting that `bases` supply correctly is not repeated. One that differs takes its type and its nesting from them.
+    A setting that `bases` supply correctly is not repeated. An override takes its type and its nesting from `bases`.
     """
     if not bases:
         return update_tree(last, values)
     base = reduce(_combine, bases)
+
+    # Update the settings that `last` has itself.
     own_paths = {path for path, entry in leaves(last) if entry.value != NULL}
     own_values = {path: text for path, text in values.items() if path in own_paths}
     imported = merge_trees([*bases, last])
-    # An empty mapping over one with settings is not a key, so its absence from `values` is not a deletion.
+    # An empty mapping that overlays a non-empty mapping is not a key, so its absence from `values` is not a deletion.
     empty_mappings = {path: "{}" for path in own_paths if path.encode() not in imported}
     updated = update_tree(last, empty_mappings | own_values)
 
+    # Override the settings that `bases` lack, or give another value.
     merged = merge_trees([*bases, updated])
     differing = {path for path, text in values.items() if merged.get(path.encode()) != text.encode()}
     complete = update_tree(_combine(base, last), values)
     updated = _combine(updated, _select(complete, "", differing - own_paths))
 
+    # Override the deleted settings of `bases` with null.
     kept = {path.encode() for path in values}
     deleted = merge_trees([*bases, updated]).keys() - kept
     return _add_nulls(updated, base, b"", deleted=deleted | _folders_of(deleted), kept=kept | _folders_of(kept))
@@ -96,7 +101,7 @@ def _select(table: Table, folder: str, paths: set[str]) -> Table:
 
 
 def _add_nulls(table: Table, base: Table, folder: bytes, *, deleted: set[bytes], kept: set[bytes]) -> Table:
-    """Override with null what `base` has in `deleted`. Both sets hold keys and all their folders."""
+    """Override with null the settings of `base` that are in `deleted`. Both sets hold keys and all their folders."""
     entries = dict(table.entries)
     for name, entry in base.entries.items():
         path = folder + name.encode()

@@ -42,10 +42,12 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
 def _decode_field(document: Any, name: str) -> bytes:
     if not isinstance(document, dict):
         raise TypeError('expected an object such as {"key": "a", "value": "b"}')
-    if isinstance(text := document.get(name), str):
+    text = document.get(name)
+    if isinstance(text, str):
         return text.encode()
-    if isinstance(text := document.get(f"{name}_base64"), str):
-        return base64.b64decode(text, validate=True)
+    encoded = document.get(f"{name}_base64")
+    if isinstance(encoded, str):
+        return base64.b64decode(encoded, validate=True)
     raise ValueError(document.get("error") or f'missing string field "{name}" or "{name}_base64"')
 
 

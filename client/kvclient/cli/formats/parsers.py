@@ -53,6 +53,7 @@ def _read_json(text: str, start: int, path: Path) -> tuple[Node, int]:
     if text[start] not in "[{":
         scalar, end = _JSON_DECODER.raw_decode(text, start)
         return _to_node(scalar), end
+
     is_table = text[start] == "{"
     entries: list[Entry] = []
     position = _next_token(text, start + 1)
@@ -66,6 +67,7 @@ def _read_json(text: str, start: int, path: Path) -> tuple[Node, int]:
         value, end = _read_json(text, _next_token(text, value_start), (*path, step))
         entries.append(Entry(name, value, place=Place(position, value_start, end)))
         position = _next_token(text, end)
+
     node = Table(index_by_name(entries, path), entries) if is_table else Array(entries)
     return node, position + 1
 
@@ -114,13 +116,14 @@ def _to_node(value: Any) -> Node:
 def parse_env(text: str) -> Document:
     """Parse a `.env` file as python-dotenv would in an empty environment.
 
-    Its `dotenv_values` would skip malformed lines, hide repeated names, and copy the importer's own variables.
+    python-dotenv's own `dotenv_values` would skip malformed lines, hide repeated names, and read the environment.
     """
     entries = []
     variables = _Variables()
     for binding in parse_stream(io.StringIO(text, newline=None)):
         source = binding.original.string  # begins with the blank lines before the binding
-        line = binding.original.line + source.removesuffix(source.lstrip()).count("\n")
+        leading_space = source.removesuffix(source.lstrip())
+        line = binding.original.line + leading_space.count("\n")
         if binding.key is not None and binding.value is not None:
             value = variables.define(binding.key, binding.value, line)
             entries.append(Entry(binding.key, Scalar(value), line))

@@ -1,7 +1,7 @@
 """The tree that every configuration file is parsed into, and the keys that it stands for.
 
 Two nodes are equal if they mean the same, wherever and however they are written. Trees share nodes, so never change
-one that is finished. The classes are not frozen only because that makes them several times slower to create.
+a finished node. The classes would be frozen, but frozen instances are several times slower to create.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvclient.cli.common import preview
 
-EXPANSION_BYTES_MAX: Final = 16 << 20  # of all aliases or variables in a file
-_NAME_BYTES_MAX: Final = 256 << 20  # of all keys, each of which repeats the names of its parents
+EXPANSION_BYTES_MAX: Final = 16 << 20  # the total size to which a file's aliases or variables may expand
+_NAME_BYTES_MAX: Final = 256 << 20  # the total size of a file's keys, each of which repeats the names of its parents
 
 
 class FormatError(ValueError):
@@ -58,7 +58,7 @@ class Place(NamedTuple):
 
 @dataclass(slots=True)
 class Entry:
-    """A member of a mapping, or an item of a list, whose name is empty."""
+    """A member of a mapping, or an item of a list. A list item has an empty name."""
 
     name: str
     value: "Node"
@@ -96,7 +96,7 @@ class Table:
 
     @cached_property
     def name_prefixes(self) -> set[str]:
-        """What precedes the first slash, for each written name that has one."""
+        """The part before the first slash of each written name that contains a slash."""
         return {entry.name.partition("/")[0] for entry in self.written if "/" in entry.name}
 
 
@@ -106,7 +106,7 @@ Pair: TypeAlias = tuple[Entry | None, Entry | None]  # an entry before and after
 
 
 class Document(NamedTuple):
-    """A parsed file: its top level, where that is written, and what the user should know about how it was read."""
+    """A parsed file: its top-level node, the span of that node in the text, and warnings for the user."""
 
     root: Node
     start: int = 0
@@ -132,7 +132,8 @@ def index_by_name(entries: Iterable[Entry], path: Path) -> dict[str, Entry]:
     by_name = {}
     for entry in entries:
         if entry.name in by_name:
-            raise FormatError(f"{describe('/'.join((*path, entry.name)), entry.line)} is repeated")
+            full_name = "/".join((*path, entry.name))
+            raise FormatError(f"{describe(full_name, entry.line)} is repeated")
         by_name[entry.name] = entry
     return by_name
 

@@ -28,9 +28,9 @@ from kvclient.cli.formats.tree import (
 )
 from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loadable, read_unquoted
 
-_DEPTH_MAX: Final = 32  # of folders, and of a list in them; what lies deeper is written as text
+_DEPTH_MAX: Final = 32  # limits the nesting of folders, and of lists; anything deeper is written as text
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")  # 64 bits take 20 digits
-_EMPTY_VALUE: Final = Table({})  # of a new key; unlike a `{}` that the file has, nothing is added inside it
+_EMPTY_VALUE: Final = Table({})  # a new key's value `{}`; unlike a `{}` from the file, it never receives other keys
 
 
 def update_tree(root: Table, values: Mapping[str, str]) -> Table:
@@ -59,7 +59,7 @@ def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> T
 
 
 def _drop_empty_tables(table: Table, folder: str, values: Mapping[str, str]) -> None:
-    """Remove each empty mapping that is not a key, since an import would make it one."""
+    """Remove each empty mapping that is not in `values`, since an import would create a key for it."""
     for name, entry in list(table.entries.items()):
         if isinstance(entry.value, Table):
             _drop_empty_tables(entry.value, f"{folder}{name}/", values)
@@ -68,6 +68,7 @@ def _drop_empty_tables(table: Table, folder: str, values: Mapping[str, str]) -> 
 
 
 def _add(table: Table, path: str, value: Node) -> None:
+    """Insert a new setting into `table`, creating the mappings that lead to it."""
     for _ in range(_DEPTH_MAX):
         name = _choose_parent(table, path)
         if name is None:
@@ -77,6 +78,7 @@ def _add(table: Table, path: str, value: Node) -> None:
         table.entries[name] = entry.with_value(child)
         table = child
         path = path.removeprefix(f"{name}/")
+
     displaced = table.entries.get(path)
     if displaced is None:
         table.entries[path] = Entry(path, value)
@@ -127,7 +129,11 @@ def _keep_type(old: Node, text: str) -> Node:
 
 def _is_number_like(old: Scalar, text: str) -> bool:
     """Return whether both are integers or both are floats. After `tag: 16`, 1.10 is more likely a version."""
-    return JSON_NUMBER.fullmatch(text) is not None and text.lstrip("-").isdigit() == old.text.lstrip("-").isdigit()
+    if not JSON_NUMBER.fullmatch(text):
+        return False
+    is_integer = text.lstrip("-").isdigit()
+    was_integer = old.text.lstrip("-").isdigit()
+    return is_integer == was_integer
 
 
 def _is_ambiguous_like(old: Scalar, text: str) -> bool:
@@ -137,7 +143,7 @@ def _is_ambiguous_like(old: Scalar, text: str) -> bool:
 
 
 def _keep_item_types(old: Node, new: Node) -> Node:
-    """Restore in a changed list what its JSON does not record: which strings and names had no quotes."""
+    """Copy the quoting of strings and names from `old` to a changed list. The stored JSON does not record it."""
 
     def keep(before: Entry | None, after: Entry) -> Entry:
         return replace(before, value=_keep_item_types(before.value, after.value)) if before else after
@@ -156,11 +162,12 @@ def _keep_item_types(old: Node, new: Node) -> Node:
 
 
 def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]:
-    """Pair each new item with the old one that it most likely was, even if it has both moved and changed."""
-    owners: dict[tuple[str, str], list[int]] = {}
+    """Pair each new item with the old item that it most likely came from, even if it has both moved and changed."""
+    owners: dict[tuple[str, str], list[int]] = {}  # for each part, the positions of the old items that have it
     for position, item in enumerate(old.written):
         for part in _parts(item.value):
             owners.setdefault(part, []).append(position)
+
     for before, after in align(old, new):
         if after is None:
             continue
@@ -168,7 +175,8 @@ def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]
             yield before, after
             continue
         matches = [owners[part] for part in _parts(after.value) if part in owners]
-        votes = Counter(positions[0] for positions in matches if len(positions) == 1)  # as by `name: web`
+        # A part that only one old item has, such as `name: web`, is a vote for that item.
+        votes = Counter(positions[0] for positions in matches if len(positions) == 1)
         if votes:
             position, _ = votes.most_common(1)[0]
             yield old.written[position], after
@@ -203,8 +211,10 @@ def _is_number(text: str) -> bool:
         return False
     if _INTEGER.fullmatch(text):
         return True
-    has_signed_exponent = re.search(r"[eE][-+]", text) is not None
-    return has_signed_exponent or text == format(Decimal(repr(float(text))), "f")
+    if re.search(r"[eE][-+]", text):  # a signed exponent
+        return True
+    shortest = Decimal(repr(float(text)))
+    return text == format(shortest, "f")
 
 
 def _parse_list(text: str) -> Node | None:

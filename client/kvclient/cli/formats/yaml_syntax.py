@@ -123,15 +123,15 @@ def _ambiguous_entries(node: Node) -> Iterator[Entry]:
 
 
 class _Composer:
-    """Builds a tree from PyYAML's events. Its own composer forgets where aliases are, and sets no limits."""
+    """Builds a tree from PyYAML's events. PyYAML's own composer forgets where aliases are, and sets no limits."""
 
     def __init__(self, text: str) -> None:
         self._text = text
         self._events: Iterator[Any] = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-        self._anchors: dict[str, tuple[Node, int]] = {}  # each with its expanded size
-        self._size_bytes = 0  # of the nodes so far, with aliases expanded
+        self._anchors: dict[str, tuple[Node, int]] = {}  # each anchor's node, and its expanded size in bytes
+        self._size_bytes = 0  # the size of the nodes so far, with aliases expanded
         self._alias_bytes = 0
-        self._end = 0  # of the last node in the text, without the comments and blank lines after it
+        self._end = 0  # where the last node ends in the text, without the comments and blank lines after it
 
     def document(self, number: int | None) -> Document:
         documents: list[Document] = []
@@ -144,6 +144,7 @@ class _Composer:
             if documents and number is None:
                 raise _error(event, "a second document begins; choose one, as with --document 1")
             documents.append(document)
+
         if number is None:
             return documents[0] if documents else Document(Table({}), len(self._text), len(self._text))
         if number > len(documents):
@@ -161,6 +162,7 @@ class _Composer:
             raise _error(event, f"the nesting is deeper than {_DEPTH_MAX} levels")
         if event.tag is not None and event.tag not in _KNOWN_TAGS:
             raise _error(event, "tags are not supported; remove the tag, or quote a value that begins with !")
+
         size_before = self._size_bytes
         self._size_bytes += _NODE_BYTES
         node: Node
@@ -222,7 +224,8 @@ class _Composer:
                 value_start = self._skip(_UP_TO_DASH)
                 start = value_start - 1
             value = self._node(event, (*path, str(len(items))))
-            items.append(Entry("", value, event.start_mark.line + 1, self._place(event, start, value_start)))
+            place = self._place(event, start, value_start)
+            items.append(Entry("", value, event.start_mark.line + 1, place))
         return Array(items, is_block=not parent.flow_style)
 
     def _table(self, parent: Any, path: Path) -> Table:
@@ -244,6 +247,7 @@ class _Composer:
         start = event.start_mark.index
         if self._text.endswith("? ", 0, start):
             start -= len("? ")
+
         value_start = self._skip(_UP_TO_COLON)
         value_event = next(self._events)
         value = self._node(value_event, (*path, name))

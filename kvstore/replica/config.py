@@ -24,7 +24,7 @@ class HistoryRetention:
 
     Attributes:
         quiet_bytes: History of up to this size is kept however old it is.
-        yields_to_quota: Less than the minimum is kept while the history exceeds its budget.
+        yields_to_quota: If true, less than the minimum is kept while the history exceeds its share of a quota.
     """
 
     seconds: float | None = None
@@ -48,8 +48,8 @@ class ReplicaConfig:
         start_id: A random 64-bit number for this start. Unlike `incarnation`, a restored directory cannot repeat it.
         version: The highest cluster version that this node supports.
         finalizes_upgrades: If true on all members, the cluster version rises as soon as they all support a newer one.
-        leader_priority: Leadership settles on the healthy, caught-up voter with the highest. With 0, the node leads
-            only while no other voter can.
+        leader_priority: Leadership settles on the healthy, caught-up voter with the highest priority. With 0, the node
+            leads only while no other voter can.
         request_to_leader_retry_s: Minimum wait before an unanswered read index, lease or membership request is sent to
             the same leader again. It is also the backoff after the leader rejects a request.
         forwarded_write_timeout_s: How long to wait for the result of a write forwarded to the leader before resending.
@@ -60,7 +60,7 @@ class ReplicaConfig:
         log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Size of the keys, history and leases that raises the NOSPACE alarm, or None for no quota.
-        index_quota_bytes: Size of the in-memory key index above which that alarm is raised, or None for no quota.
+        index_quota_bytes: Size of the in-memory key index that raises the NOSPACE alarm, or None for no quota.
         raises_quota_alarm: If false, a quota only rejects what does not fit, so writes resume once there is room.
         apply_work_max: Limit on the work of applying slots in one event loop iteration. One unit is about the cost of
             writing a small database row.

@@ -35,13 +35,17 @@ class LeaderRequests(Generic[Content]):
 
     def get(self, message_id: int) -> Content | None:
         """Return a message's content, or None if it was answered or retried."""
-        sent = self.unanswered.get(message_id)
-        return None if sent is None else sent[1]
+        if message_id not in self.unanswered:
+            return None
+        _sent_at, content = self.unanswered[message_id]
+        return content
 
     def pop(self, message_id: int) -> Content | None:
         """Like `get`, but also forget the message."""
-        sent = self.unanswered.pop(message_id, None)
-        return None if sent is None else sent[1]
+        if message_id not in self.unanswered:
+            return None
+        _sent_at, content = self.unanswered.pop(message_id)
+        return content
 
     def pop_all(self) -> list[Content]:
         """Forget all messages, and return their contents, oldest first."""
@@ -50,8 +54,12 @@ class LeaderRequests(Generic[Content]):
 
     def forget_oldest_while(self, is_done: Callable[[Content], bool]) -> None:
         """Forget the oldest messages for as long as nobody waits for their content."""
-        while self.unanswered and is_done(next(iter(self.unanswered.values()))[1]):
-            del self.unanswered[next(iter(self.unanswered))]
+        while self.unanswered:
+            oldest_id = next(iter(self.unanswered))
+            _sent_at, content = self.unanswered[oldest_id]
+            if not is_done(content):
+                return
+            del self.unanswered[oldest_id]
 
     def retry(self, message_id: int) -> None:
         """Retry a message, unless it was already answered or retried."""
@@ -66,8 +74,12 @@ class LeaderRequests(Generic[Content]):
     def retry_overdue(self, now: float, timeout_s: float) -> None:
         """Retry the messages that were sent at least `timeout_s` ago."""
         while self.next_retry_at(timeout_s) <= now:
-            self.retry(next(iter(self.unanswered)))
+            oldest_id = next(iter(self.unanswered))
+            self.retry(oldest_id)
 
     def next_retry_at(self, timeout_s: float) -> float:
         """Return when the oldest message times out."""
-        return next(iter(self.unanswered.values()))[0] + timeout_s if self.unanswered else inf
+        if not self.unanswered:
+            return inf
+        sent_at, _content = next(iter(self.unanswered.values()))
+        return sent_at + timeout_s

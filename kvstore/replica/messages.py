@@ -31,7 +31,8 @@ class ForwardRejected:
 class ReadIndex:
     """A request for a read index. The follower may serve its pending reads once it has applied all lower slots.
 
-    `promised` is the sender's promise after those reads arrived. It stands in for the sender's reply to a heartbeat.
+    `promised` is the ballot that the follower had promised once those reads had arrived. The leader counts it like
+    a reply to a heartbeat.
     """
 
     message_id: int
@@ -82,7 +83,7 @@ class ChangeRequest:
     `epoch` is the sequence number of the member list that the sender knew when it first sent the request. The leader
     remembers only the ids of recent changes, so it refuses a request whose epoch is too old to rule out a duplicate.
 
-    Only the leader of `ballot` may act on this copy. `is_inherited` says that an earlier leader was sent one too.
+    Only the leader of `ballot` may act on this copy. `is_inherited` says that an earlier leader was asked too.
     """
 
     change_id: str

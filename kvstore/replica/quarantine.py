@@ -48,7 +48,7 @@ class Quarantine:
         """Return when there is something to report or to forward again."""
         return -inf if self._reports else self._router.next_forward_retry_at()
 
-    # For `Router`
+    # In place of `Router`
 
     def dispatch(self, now: float) -> None:
         """Send only the writes, which other nodes can still apply."""
@@ -62,21 +62,26 @@ class Quarantine:
         """Return no responses, not even for slots that were applied just before the corruption was found."""
         return []
 
-    # For `Applier`
+    # In place of `Applier`
 
-    has_backlog = is_full = False
+    has_backlog = False
+    is_full = False
 
     def apply(self, decided: Sequence[DecidedValue], _now: float) -> None:
         """Discard the slots, after looking in them for a new configuration and for the alarm."""
         self._proposals.discard(slot.proposal_id for slot in decided if slot.proposal_id is not None)
         self._membership.adopt_newest_configuration()
-        batches = (decode_batch(slot.value.data) for slot in decided if isinstance(slot.value, Payload))
-        alarms = (entry.alarm for batch in batches for entry in batch.entries)
-        if not self._is_alarm_decided and self._alarm.alarm in alarms:
+        if not self._is_alarm_decided and any(map(self._contains_alarm, decided)):
             self._is_alarm_decided = True
             self._reports.append(StateQuarantined(self._reason, alarm_decided=True))
 
-    # For `Maintainer`
+    def _contains_alarm(self, slot: DecidedValue) -> bool:
+        if not isinstance(slot.value, Payload):
+            return False
+        batch = decode_batch(slot.value.data)
+        return any(entry.alarm == self._alarm.alarm for entry in batch.entries)
+
+    # In place of `Maintainer`
 
     propose_at = inf
 
@@ -89,10 +94,10 @@ class Quarantine:
         """Propose no maintenance."""
 
     def on_leadership_changed(self, change: LeadershipChanged, _now: float) -> None:
-        """Propose the alarm to a new leader too. It has no session, so nothing else would send it again."""
+        """Propose the alarm to a new leader too. The alarm has no retry session, so nothing else would resend it."""
         has_left_queue = self._alarm_write.attempts > 0
         if change.leader is not None and has_left_queue and not self._is_alarm_decided:
             self._alarm_write = self._writes.submit_without_deduplication(self._alarm)
 
     def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
-        """Ignore a peer's state. A matching hash must not end the alarm, because a corrupt page does not change it."""
+        """Ignore a peer's state. A matching hash must not end the alarm: a corrupt page does not change the hash."""

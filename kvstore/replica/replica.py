@@ -9,7 +9,7 @@ How a put gets its answer, by the stages of `run_loop_iteration`:
 - The driver queues it with `writes.add`, which numbers it in a *retry session*, so that it is applied only once.
 - A leader proposes it in a batch (1), sends `Accept` (2) and logs its own vote (3). A follower forwards it to the
   leader, and keeps it to send again after a timeout or a change of leader (4).
-- Iterations later, `receive` has brought a quorum's votes or the leader's word, and `Paxos` reports the slot as
+- Iterations later, `receive` has brought a quorum's votes or the leader's decision, and `Paxos` reports the slot as
   decided. Every node applies it (5), and a second copy changes nothing because of the session.
 - The node that queued the put finds it among the results, and responds (6). The state reaches the disk later (7),
   because the logs are the durable copy.
@@ -22,7 +22,7 @@ Why a node stops leading. Paxos makes it step down (`Proposer` in `kvstore.paxos
 - skips ahead to a peer's snapshot (`Paxos.on_snapshot_installed`); or
 - was told to transfer leadership, even if the successor then fails to take over (`transfer_leadership`, `tick`).
 
-Two methods here tell it to. `transfer_leadership` does so for an operator. `check_health` does when another voter is
+Two methods here start such a transfer: `transfer_leadership` for an operator, and `check_health` when another voter is
 fitter, by health and then by priority (`leadership/handover.py`):
 
 - at once, if this node is stopping, being removed, corrupt, or about to pause for a copy of its state;
@@ -243,10 +243,12 @@ class Replica:
         successor = best_successor(self._paxos)
         if progress is None or successor is None:
             return None
-        if to is not None and to in progress.reports and not judge_report(progress.reports[to]).may_lead:
+        report = None if to is None else progress.reports.get(to)
+        if report is not None and not judge_report(report).may_lead:
             return None
-        self._paxos.transfer_leadership(to or successor, now)
-        return to or successor
+        target = to or successor
+        self._paxos.transfer_leadership(target, now)
+        return target
 
     def quarantine(self, reason: StateCorrupt) -> None:
         """Stop using a corrupt state machine, propose the CORRUPT alarm and give up leadership. Idempotent."""
@@ -442,7 +444,8 @@ class Replica:
 
     def lease_remaining_s(self, lease_id: int, now: float) -> int:
         """Return the whole seconds that are left of an existing lease's TTL."""
-        return self.store.leases.remaining_s(lease_id, since_batch_ms=now * 1000 - self._proposals.stopwatch.started_ms)
+        since_batch_ms = now * 1000 - self._proposals.stopwatch.started_ms
+        return self.store.leases.remaining_s(lease_id, since_batch_ms=since_batch_ms)
 
     @property
     def is_behind_downtime(self) -> bool:
@@ -477,11 +480,12 @@ class Replica:
             encode_record: Serializes a record that the log has not synced, for `commit_state` to save with the state.
             log_bytes: Size of the log at start-up.
             clock: The wall clock that dates changes. Without one, their times are unknown.
-            downtime: Known if this node is the only voter, and was when it last proposed.
+            downtime: How long this node was down. None unless it is the only voter, and was so when it last proposed.
         """
         self._clock = clock
         self._paxos = paxos
         self.store = store
+
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
         self._reads = LinearizableReads(config)
         self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max, encode_record=encode_record)
@@ -503,6 +507,7 @@ class Replica:
             stopwatch=Stopwatch(paxos, store, downtime),
             stamp_time=self._stamp_time,
         )
+
         self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
         self.membership = Membership(config, paxos, latest_configuration, send=self._send)
         self.membership.adopt_newest_configuration()
@@ -519,6 +524,7 @@ class Replica:
             replay_end=downtime.batches_end if downtime else 0,
         )
         self.compactor = maintainer.compactor
+
         self._applier = applier = Applier(
             paxos,
             store,
@@ -554,6 +560,7 @@ class Replica:
             leases=self._leases,
             send=self._send,
         )
+
         self._handover = Handover(paxos, priority=config.leader_priority)
         self.health = Health(paxos)
         self._check_health_at = -inf

@@ -102,7 +102,7 @@ class ReadAllowed:
 
 @dataclass(frozen=True, slots=True)
 class LeasesRenewed:
-    """The TTLs of renewed leases by id, with -1 for an unknown lease. Those whose outcome takes longer are omitted."""
+    """The TTLs of renewed leases by id, with -1 for an unknown lease. Leases with no answer yet are omitted."""
 
     request_id: int
     ttls_s: Mapping[int, int]

@@ -2,13 +2,14 @@
 
 Voters are ordered by their `Fitness`, and then by priority. Elections ignore both, so that a preferred node that is
 down delays nobody. The working voters must be a quorum, or the successor could not win. A leader that is cut off from
-some cannot know that, so while it is no working voter itself, its followers also grant pre-votes (`Replica.receive`).
+some voters cannot tell whether they work. So while the leader is not a working voter itself, its followers grant
+pre-votes to other candidates (`Replica.receive`).
 
 How long the other voter must have been fitter depends on what waiting costs:
 
 - A retiring leader does not wait, not even for a quorum.
-- A stalled one waits half an election timeout, because followers report trouble that hits every node a little later.
-- One that can still lead waits several election timeouts. The successor may be unable to win or to stay, so each
+- A stalled leader waits half an election timeout, in case its followers are about to report the same trouble.
+- Any other leader waits several election timeouts. The successor may be unable to win or to stay, so each
   handover doubles this wait, and some leader eventually keeps its ballot.
 
 All of this affects only liveness.
@@ -66,9 +67,11 @@ class Handover:
         if progress is None or progress.is_transferring:
             self._fitter_since.clear()
             return
+
         timeout_s = progress.election_timeout_s
         if now - self._handed_over_at >= _BACKOFF_RESET_TIMEOUTS * self._backoff * timeout_s:
             self._backoff = 1
+
         impairments = MemberState.decode(paxos.context).impairments
         verdict = judge(impairments)
         if verdict.may_lead:
@@ -122,7 +125,9 @@ class Handover:
         limit_s = self._paxos.config.election_timeout_s
         reports = progress.reports
         nearby = [member for member in progress.alive if member in reports and reports[member].round_trip_s <= limit_s]
-        return [] if is_joint_quorum(self._paxos, list({progress.leader, *nearby})) else nearby
+        if is_joint_quorum(self._paxos, {progress.leader, *nearby}):
+            return []
+        return nearby
 
     def _has_working_quorum(self, progress: ClusterProgress, now: float) -> bool:
         working = [member for member, verdict in live_verdicts(progress, now).items() if verdict.votes]
@@ -135,7 +140,7 @@ def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
 
 
 def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
-    """Return a voter's fitness and priority. One that is not known to keep up is no better than stalled."""
+    """Return a voter's fitness and priority. A voter that is not known to keep up is no better than stalled."""
     if (report := progress.reports.get(voter)) is None:
         return Fitness.STALLED, 0
     state = MemberState.decode(report.context)
@@ -150,8 +155,10 @@ def _is_faster_or_preferred(voter: AcceptorId, progress: ClusterProgress) -> boo
 
     Compare sync times rather than impairments: similar disks near the limit take turns at counting as slow.
     """
-    own, other = (MemberState.decode(progress.reports[member].context) for member in (progress.leader, voter))
-    return ROUTINE_SYNCS * other.sync_ms < own.sync_ms or other.priority > own.priority
+    own = MemberState.decode(progress.reports[progress.leader].context)
+    other = MemberState.decode(progress.reports[voter].context)
+    is_much_faster = ROUTINE_SYNCS * other.sync_ms < own.sync_ms
+    return is_much_faster or other.priority > own.priority
 
 
 def _keeps_up(report: MemberReport, progress: ClusterProgress) -> bool:

@@ -90,7 +90,8 @@ VERDICTS: Final = {
 def judge(impairments: tuple[Impairment, ...]) -> Verdict:
     """Return the worst of each column of `VERDICTS` for a node with these impairments."""
     rows = [VERDICTS[each] for each in (Impairment.NONE, *impairments)]
-    return Verdict(*map(min, zip(*rows, strict=True)))
+    columns = zip(*rows, strict=True)
+    return Verdict(*map(min, columns))
 
 
 def judge_report(report: MemberReport) -> Verdict:
@@ -119,7 +120,7 @@ class HealthStatus(NamedTuple):
 
 
 class Health:
-    """Finds and publishes this node's impairments, and keeps what follows for its clients in `status`."""
+    """Finds and publishes this node's impairments, and records in `status` which calls the node serves."""
 
     def __init__(self, paxos: Paxos) -> None:
         self._paxos = paxos
@@ -135,7 +136,7 @@ class Health:
         self._awaited_end = 0
         self._awaited_since = inf
         self._is_lagging = False
-        self._useful_at = -inf  # when this node last could apply, or was needed
+        self._useful_at = -inf  # when this node last could serve every call, or had not stepped aside
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
         """Report an impairment, or with None its end. `reason` is public, so it must not name keys or paths."""
@@ -182,6 +183,7 @@ class Health:
         state = reason % "checkpoint of the state" if checkpointing_since <= stalled_before else None
         self.set_impairment(Impairment.STALLED_LOG, log)
         self.set_impairment(Impairment.STALLED_STATE, state)
+
         # Without a stall, a full backlog is only flow control.
         is_full = is_backlogged and (log or state)
         self.set_impairment(Impairment.FULL_BACKLOG, "too many writes are waiting for the disk" if is_full else None)
@@ -193,31 +195,39 @@ class Health:
         if progress is not None and self._is_stuck(progress, patience_timeouts * progress.election_timeout_s):
             reason = "as leader, it got nothing decided although a quorum answered heartbeats"
             self._suspect(Impairment.NO_PROGRESS, reason, now)
-        for impairment in [each for each, until in self._suspected_until.items() if now >= until]:
-            del self._suspected_until[impairment], self._reasons[impairment]
+        self._expire_suspicions(now)
+
         self.set_impairment(Impairment.LAGGING, None)
         self._measure_lag(now)
         # Do not report a lag that another impairment explains.
         if self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:
             self.set_impairment(Impairment.LAGGING, "it has fallen behind the leader, and is catching up")
+
         impairments = tuple(sorted(self._reasons))
         publish(paxos, impairments=impairments, sync_ms=self._sync_ms)
         if progress is not None:
-            healthy = [m for m, verdict in live_verdicts(progress, now).items() if verdict.fitness is Fitness.HEALTHY]
-            # A new leader has yet to hear from some voters.
-            unknown = [member for member in progress.alive if member not in progress.reports]
-            publish(paxos, lacks_healthy_quorum=not is_joint_quorum(paxos, healthy + unknown))
+            publish(paxos, lacks_healthy_quorum=not self._has_healthy_quorum(progress, now))
             self._leader_context = paxos.context
+        self._update_status(impairments, now)
 
+    def _has_healthy_quorum(self, progress: ClusterProgress, now: float) -> bool:
+        verdicts = live_verdicts(progress, now)
+        healthy = [member for member, verdict in verdicts.items() if verdict.fitness is Fitness.HEALTHY]
+        # A new leader has yet to hear from some voters.
+        unknown = [member for member in progress.alive if member not in progress.reports]
+        return is_joint_quorum(self._paxos, healthy + unknown)
+
+    def _update_status(self, impairments: tuple[Impairment, ...], now: float) -> None:
         verdict = judge(impairments)
-        has_stepped_aside = not verdict.is_ready and verdict.fitness > Fitness.RETIRING and self._can_be_spared(verdict)
+        wants_to_step_aside = not verdict.is_ready and verdict.fitness > Fitness.RETIRING
+        has_stepped_aside = wants_to_step_aside and self._can_be_spared(verdict)
         if not has_stepped_aside or verdict.serves is Serves.EVERYTHING:
             self._useful_at = now
+
         # Clients are better off waiting for a checkpoint that is merely long than reconnecting.
         serves = verdict.serves if now - self._useful_at >= self._timeout_s else Serves.EVERYTHING
-        self.status = HealthStatus(
-            impairments, "; ".join(map(self._reasons.__getitem__, impairments)), has_stepped_aside, serves
-        )
+        reason = "; ".join(self._reasons[impairment] for impairment in impairments)
+        self.status = HealthStatus(impairments, reason, has_stepped_aside, serves)
 
     def _routine_wait_s(self) -> float:
         """Return how long a write may have to wait even on the fastest disk to which this node could leave its work.
@@ -228,8 +238,10 @@ class Health:
         contexts = [self._leader_context]
         if (progress := self._paxos.progress()) is not None:
             voters = self._paxos.configurations()[0].configuration.voters
-            contexts = [report.context for m, report in progress.reports.items() if m in voters and m in progress.alive]
-        sync_ms = min([self._sync_ms, *(MemberState.decode(context).sync_ms for context in contexts)])
+            live_voters = [member for member in progress.reports if member in voters and member in progress.alive]
+            contexts = [progress.reports[voter].context for voter in live_voters]
+        reported_ms = [MemberState.decode(context).sync_ms for context in contexts]
+        sync_ms = min([self._sync_ms, *reported_ms])
         return min(ROUTINE_SYNCS * sync_ms / 1000, _SUSPICION_TIMEOUTS * self._timeout_s)
 
     def _measure_lag(self, now: float) -> None:
@@ -240,7 +252,9 @@ class Health:
             self._awaited_end = 0
             self._awaited_since = inf
             return
-        is_late = now - self._awaited_since > _LAG_TIMEOUTS * self._timeout_s + 2 * paxos.round_trip_timeout_s
+
+        limit_s = _LAG_TIMEOUTS * self._timeout_s + 2 * paxos.round_trip_timeout_s
+        is_late = now - self._awaited_since > limit_s
         if paxos.decided_end >= self._awaited_end:
             self._is_lagging = is_late
             self._awaited_end = self._announced_end
@@ -251,6 +265,12 @@ class Health:
     def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
         self._reasons[impairment] = reason
         self._suspected_until[impairment] = now + _SUSPICION_TIMEOUTS * self._timeout_s
+
+    def _expire_suspicions(self, now: float) -> None:
+        expired = [impairment for impairment, until in self._suspected_until.items() if now >= until]
+        for impairment in expired:
+            del self._suspected_until[impairment]
+            del self._reasons[impairment]
 
     def _can_be_spared(self, verdict: Verdict) -> bool:
         """Return whether the clients would do better elsewhere.

@@ -19,7 +19,7 @@ class Impairment(enum.IntEnum):
     SLOW_DISK = 3
     NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
     STALLED_LOG = 5  # a sync is taking an election timeout longer than is routine for the cluster's disks
-    STALLED_STATE = 6  # the same for a checkpoint, during which it applies nothing
+    STALLED_STATE = 6  # a checkpoint is overdue by the same margin, and the node applies nothing meanwhile
     FULL_BACKLOG = 7  # so many slots have piled up during a stall that it accepts no more
     COPYING_STATE = 8  # it pauses to move to a copy of its database
     CORRUPT_STATE = 9
@@ -39,7 +39,7 @@ class MemberState(NamedTuple):
         version: The highest cluster version that the member supports.
         priority: Its leader priority.
         lacks_healthy_quorum: Whether the impaired members are needed for a quorum. Only the leader's view counts.
-        finalizes_upgrades: Whether it lets the leader raise the cluster version without a request.
+        finalizes_upgrades: Whether the member lets the leader raise the cluster version without a request.
         sync_ms: How long the last sync of its log took.
     """
 

@@ -143,7 +143,7 @@ class MemberProgress:
 
     `lag_slots` counts the decided slots that the member lacked by its last report. For an unreachable member, 0 means
     unknown: it may never have reported to this leader. `version` is the highest cluster version that it supports, or 0
-    if it is unreachable. `impairment` is its worst.
+    if it is unreachable. `impairment` is the worst of its impairments.
     """
 
     acceptor_id: AcceptorId
@@ -186,7 +186,8 @@ def next_configuration(
 
 def next_epoch(changed: ClusterConfiguration, *, change_id: str = "") -> ClusterConfiguration:
     """Turn a modified copy of a configuration into its successor."""
-    return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
+    change_ids = (*changed.change_ids, change_id)
+    return replace(changed, epoch=changed.epoch + 1, change_ids=change_ids[-CHANGE_IDS_MAX:])
 
 
 def reason_node_must_exit(configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> str | None:
@@ -213,7 +214,8 @@ def check_version(configuration: ClusterConfiguration, node_id: NodeId, version:
 
 def format_nodes(nodes: tuple[AcceptorId, ...]) -> str:
     """Return the sorted node ids, separated by commas."""
-    return ", ".join(map(str, sorted(map(node_id_of, nodes))))
+    node_ids = sorted(map(node_id_of, nodes))
+    return ", ".join(map(str, node_ids))
 
 
 def _unused_node_id(current: ClusterConfiguration) -> NodeId:
@@ -233,8 +235,10 @@ def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfigurati
         return Refusal(
             RefusalReason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one"
         )
+
     old_generations = [generation_of(removed) for removed in current.removed if node_id_of(removed) == node_id]
-    member = make_acceptor_id(node_id, max(old_generations, default=-1) + 1)
+    generation = max(old_generations, default=-1) + 1
+    member = make_acceptor_id(node_id, generation)
     added = replace(
         current,
         learners=_with(current.learners, member),
@@ -249,6 +253,7 @@ def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | R
         return _not_found(current, join.node_id)
     if too_old := check_version(current, join.node_id, join.version):
         return Refusal(RefusalReason.VERSION, too_old)
+
     member = current.acceptor_id_of(join.node_id)
     if member is None:
         if join.replace or join.was_member:
@@ -263,6 +268,7 @@ def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | R
         added = _replace_member(current, member, join)
     if isinstance(added, Refusal):
         return added
+
     member = added.acceptor_id_of(join.node_id)
     assert member is not None
     return replace(added, storage_ids={**added.storage_ids, member: join.storage_id})
@@ -292,6 +298,7 @@ def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Joi
         return Refusal(
             RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"
         )
+
     is_learner = member not in current.voters + current.promoting
     return _add(_drop(current, member), AddMember(join.address, is_learner, join.node_id))
 

@@ -8,7 +8,7 @@ would be needed again. Only a settled change is acknowledged or followed by anot
 
 A refusal is final: the change is not made later. Each copy of a request names one ballot, whose leader remembers its
 refusal, and the requester believes only the last leader that it asked. That leader first makes sure that no proposal
-of an earlier one can still be chosen.
+of an earlier leader can still be chosen.
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members and promotes learners that have caught up.
@@ -16,9 +16,9 @@ members and promotes learners that have caught up.
 The configuration also records the cluster version. Until it rises, any member can go back to the previous release, so
 it rises only on request, or if every member has `finalizes_upgrades` set.
 
-A configuration's `storage_ids` maps each member that has started at least once to
-the id of its log on disk. `promoting` lists the learners that are to become voters, and `leaving` the former voters
-being removed. `change_ids` identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
+A configuration's `storage_ids` maps each member that has started at least once to the id of its log on disk.
+`promoting` lists the learners that are to become voters, and `leaving` the former voters being removed. `change_ids`
+identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
 """
 
 from collections.abc import Callable
@@ -108,9 +108,10 @@ class Membership:
         if len(self._requests) >= _REQUESTS_MAX:
             raise Overloaded
         self._request_count += 1
-        message = ChangeRequest(self._change_id(self._request_count), self.configuration.epoch, change, ZERO_BALLOT)
-        self._requests[message.change_id] = _LocalRequest(self._request_count, message)
-        self._queued.append(message.change_id)
+        change_id = self._change_id(self._request_count)
+        message = ChangeRequest(change_id, self.configuration.epoch, change, ZERO_BALLOT)
+        self._requests[change_id] = _LocalRequest(self._request_count, message)
+        self._queued.append(change_id)
         self.has_work = True
         return self._request_count
 
@@ -138,7 +139,8 @@ class Membership:
 
     def adopt_newest_configuration(self) -> None:
         """Adopt the newest configuration in `Paxos`. Call this after it decides one or installs a snapshot."""
-        self.learn(ClusterConfiguration.of(self._paxos.configurations()[-1].configuration))
+        newest = self._paxos.configurations()[-1].configuration
+        self.learn(ClusterConfiguration.of(newest))
         self.has_work = True
 
     def receive(self, sender: AcceptorId, message: ChangeRequest | ChangeReply, now: float) -> None:
@@ -171,22 +173,30 @@ class Membership:
 
     def take_new_configuration(self) -> ClusterConfiguration | None:
         """Return `configuration` if it has changed since the last call."""
-        previous, self._last_taken_configuration = self._last_taken_configuration, self.configuration
-        return None if previous is self.configuration else self.configuration
+        if self._last_taken_configuration is self.configuration:
+            return None
+        self._last_taken_configuration = self.configuration
+        return self.configuration
 
     def next_deadline(self) -> float:
         """Return when to call `run` next. `Coordinator` needs no timer: each heartbeat leads to a call of `run`."""
         if self._has_output or self._paxos.needs_noop_padding:
             return -inf
-        if self._requests and self._paxos.leader is not None and (self._queued or self._paxos.ballot != self._ballot):
-            return -inf
+        if self._requests and self._paxos.leader is not None:
+            has_new_leader = self._paxos.ballot != self._ballot
+            if self._queued or has_new_leader:
+                return -inf
         return self._sent.next_retry_at(self._config.request_to_leader_retry_s)
 
     def _send_requests(self, leader: AcceptorId, now: float) -> None:
         if self._paxos.ballot != self._ballot:
             self._ballot = self._paxos.ballot
             self._sent.retry_all()
-        for request in filter(None, map(self._requests.get, self._queued)):
+
+        for change_id in self._queued:
+            request = self._requests.get(change_id)
+            if request is None:
+                continue
             if request.message.ballot != self._ballot:
                 is_inherited = request.message.ballot != ZERO_BALLOT
                 request.message = replace(request.message, ballot=self._ballot, is_inherited=is_inherited)
@@ -209,7 +219,10 @@ class Membership:
 
     def _on_reply(self, reply: ChangeReply) -> None:
         request = self._requests.get(reply.change_id)
-        if request is not None and (reply.outcome.refusal is None or reply.ballot == request.message.ballot):
+        if request is None:
+            return
+        # A refusal counts only if it comes from the last leader that was asked.
+        if reply.outcome.refusal is None or reply.ballot == request.message.ballot:
             self._complete(reply.change_id, reply.outcome)
 
     def _complete(self, change_id: str, outcome: ChangeOutcome) -> None:
@@ -255,6 +268,9 @@ class Coordinator:
                     del self._requests[request.message.change_id]
                 else:
                     self._serve(request, current, progress, now)
+        return self._has_work(current)
+
+    def _has_work(self, current: ClusterConfiguration) -> bool:
         return bool(
             self._requests
             or current.leaving
@@ -310,6 +326,7 @@ class Coordinator:
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
         if all(_state(report).finalizes_upgrades for report in progress.reports.values()):
             changes.append(RaiseVersion(self._config.version))
+
         # A member counts as live if it has answered a heartbeat sent within the last half of an election timeout.
         since = now - progress.election_timeout_s / 2
         for change in changes:
@@ -339,14 +356,18 @@ class Coordinator:
                 if request.message.is_inherited and self._may_earlier_proposal_be_chosen():
                     self._find_end_of_earlier_proposals()  # a refusal is final, so it waits for these slots
                     return
-                self._refusals[change_id] = result
-                if len(self._refusals) > _REQUESTS_MAX:
-                    del self._refusals[next(iter(self._refusals))]
+                self._remember_refusal(change_id, result)
                 self._answer(request, current, progress, now, refusal=result)
             elif result is current:
                 self._answer(request, current, progress, now)
             elif result is not None:
                 self._paxos.propose(result, now)
+
+    def _remember_refusal(self, change_id: str, refusal: Refusal) -> None:
+        self._refusals[change_id] = refusal
+        if len(self._refusals) > _REQUESTS_MAX:
+            oldest_id = next(iter(self._refusals))
+            del self._refusals[oldest_id]
 
     def _answer(
         self,
@@ -360,7 +381,8 @@ class Coordinator:
         change_id = request.message.change_id
         del self._requests[change_id]
         members = tuple(self._member_progress(member, progress, now) for member in current.members)
-        self._reply(request.sender, ChangeReply(change_id, ChangeOutcome(current, refusal, members), self._ballot))
+        outcome = ChangeOutcome(current, refusal, members)
+        self._reply(request.sender, ChangeReply(change_id, outcome, self._ballot))
 
     def _evaluate(
         self, request: _ReceivedRequest, current: ClusterConfiguration, progress: ClusterProgress, now: float
@@ -373,11 +395,13 @@ class Coordinator:
             )
         if not self._may_propose(current, progress) or current.leaving:
             return self._refuse_if_other_change_pending(message.change_id)
+
         target = next_configuration(current, message.change, change_id=message.change_id)
         # Only replies to heartbeats sent after the request count: an operator may have stopped a node just before.
         live = progress.replied_since(request.arrived_at)
         if isinstance(target, Refusal) or target is current:
             return target if is_quorum(current, live) else None  # A deposed leader's configuration may be outdated.
+
         # A node that joins with a new disk keeps its node id, but replaces its former acceptor id with a new one.
         replaced = current.acceptor_id_of(message.change.node_id) if isinstance(message.change, Join) else None
         if replaced is not None and replaced not in target.members:
@@ -387,11 +411,14 @@ class Coordinator:
             # Wait until the member to be replaced has not replied for a whole election timeout.
             if not progress.is_silent(replaced, now):
                 return None
+
         refusal = _check_health(current, target, progress, since=request.arrived_at)
+        if refusal is None:
+            return target
         has_timed_out = now - request.arrived_at >= progress.election_timeout_s
-        if refusal is not None and refusal.reason is not RefusalReason.VERSION and not has_timed_out:
-            return None  # The missing heartbeat replies may still arrive.
-        return refusal or target
+        if has_timed_out or refusal.reason is RefusalReason.VERSION:
+            return refusal
+        return None  # The missing heartbeat replies may still arrive.
 
     def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
         """Refuse a request while another is in progress."""
@@ -433,16 +460,9 @@ def _check_health(
     for voter in target.voters:
         if voter in current.voters:
             continue
-        if voter not in live:
-            return Refusal(
-                RefusalReason.LEARNER_NOT_READY, f"node {node_id_of(voter)} is not responding; is it running?"
-            )
-        report = progress.reports[voter]
-        if not judge_report(report).may_lead:
-            return Refusal(RefusalReason.LEARNER_NOT_READY, f"{_describe_impaired([voter], progress)}; retry later")
-        if report.lag_slots > CAUGHT_UP_LAG_SLOTS_MAX or _state(report).durable_epoch < current.epoch:
-            behind = f"node {node_id_of(voter)} is still catching up ({report.lag_slots} slots behind)"
-            return Refusal(RefusalReason.LEARNER_NOT_READY, f"{behind}; retry later")
+        if problem := _reason_not_to_promote(voter, current, progress, live):
+            return Refusal(RefusalReason.LEARNER_NOT_READY, problem)
+
     for configuration in (target, current):
         if not is_quorum(configuration, live):
             silent = format_nodes(tuple(voter for voter in configuration.voters if voter not in live))
@@ -451,10 +471,24 @@ def _check_health(
                 f"the change needs {configuration.quorum_size} of the voters {format_nodes(configuration.voters)}; "
                 f"first restart, replace or remove those that are not responding: {silent}",
             )
+
     if (refusal := _check_impairments(current, target, progress, live)) is not None:
         return refusal
     if target.version > current.version:
         return _check_support(target, progress, live)
+    return None
+
+
+def _reason_not_to_promote(
+    learner: AcceptorId, current: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]
+) -> str | None:
+    if learner not in live:
+        return f"node {node_id_of(learner)} is not responding; is it running?"
+    report = progress.reports[learner]
+    if not judge_report(report).may_lead:
+        return f"{_describe_impaired([learner], progress)}; retry later"
+    if report.lag_slots > CAUGHT_UP_LAG_SLOTS_MAX or _state(report).durable_epoch < current.epoch:
+        return f"node {node_id_of(learner)} is still catching up ({report.lag_slots} slots behind); retry later"
     return None
 
 
@@ -464,16 +498,18 @@ def _check_impairments(
     """Refuse `target` unless the working voters are a quorum of it.
 
     A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
-    cluster depend on one. A cluster that is already short of space may change, since that can be the remedy.
+    cluster depend on such a voter. A cluster that is already short of space may change, since that can be the remedy.
     """
     # Judge the current configuration by all reports, so that the order in which the replies to the latest heartbeat
     # arrive makes no difference.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
-    lasting = [m for m, verdict in verdicts.items() if verdict.may_lead and verdict.has_room and m in progress.alive]
-    must_last = is_quorum(current, lasting)
-    working = [member for member in live if (member in lasting if must_last else verdicts[member].may_lead)]
+    able = [member for member, verdict in verdicts.items() if verdict.may_lead]
+    lasting = [member for member in able if verdicts[member].has_room and member in progress.alive]
+    eligible = lasting if is_quorum(current, lasting) else able
+    working = [member for member in live if member in eligible]
     if is_quorum(target, working):
         return None
+
     impaired = [voter for voter in target.voters if voter in live and voter not in working]
     return Refusal(
         RefusalReason.NO_QUORUM,
@@ -483,8 +519,12 @@ def _check_impairments(
 
 
 def _describe_impaired(members: list[AcceptorId], progress: ClusterProgress) -> str:
-    reasons = {node_id_of(member): _state(progress.reports[member]).impairments for member in members}
-    return " and ".join(f"node {n} is impaired ({', '.join(map(str, each))})" for n, each in reasons.items())
+    descriptions = []
+    for member in members:
+        impairments = _state(progress.reports[member]).impairments
+        reasons = ", ".join(map(str, impairments))
+        descriptions.append(f"node {node_id_of(member)} is impaired ({reasons})")
+    return " and ".join(descriptions)
 
 
 def _check_support(target: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]) -> Refusal | None:

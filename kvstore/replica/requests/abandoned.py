@@ -1,7 +1,7 @@
 """Writes that nobody waits for any more, but that are on their way through the log.
 
-They still cost every node their time, so they must keep counting against their caller, or cancelling writes would let
-it fill the log. Such a write *settles* when it is applied, or when it would be resent because it is probably lost.
+Every node still spends time on them, so they must keep counting against their caller's limits. Otherwise a caller could
+fill the log by cancelling writes. An abandoned write *settles* when it is applied or is given up as lost.
 """
 
 from collections import OrderedDict, deque
@@ -11,11 +11,12 @@ from kvproto.command_pb2 import Entry
 
 
 class AbandonedWrites(OrderedDict[tuple[int, int], int]):
-    """Numbers the unsettled writes, by session and sequence number, in the order in which they were abandoned."""
+    """Maps the (session, sequence number) of each unsettled write to its position in the order of abandonment."""
 
     def __init__(self) -> None:
         super().__init__()
         self._count = 0
+        # Each callback, with the position of the last write that it waits for.
         self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
 
     def add(self, entry: Entry) -> None:
@@ -25,10 +26,17 @@ class AbandonedWrites(OrderedDict[tuple[int, int], int]):
 
     def settle(self, entry: Entry) -> None:
         """Stop tracking a write, if it is tracked."""
-        if self.pop((entry.session, entry.sequence), None) is not None:
-            oldest = next(iter(self.values()), self._count + 1)
-            while self._waiting and self._waiting[0][0] < oldest:
-                self._waiting.popleft()[1]()
+        position = self.pop((entry.session, entry.sequence), None)
+        if position is None:
+            return
+
+        oldest_unsettled = next(iter(self.values()), self._count + 1)
+        while self._waiting:
+            last_awaited, callback = self._waiting[0]
+            if last_awaited >= oldest_unsettled:
+                break
+            self._waiting.popleft()
+            callback()
 
     def when_settled(self, callback: Callable[[], None]) -> None:
         """Call `callback`, which must not use the replica, once the writes that were abandoned so far have settled."""

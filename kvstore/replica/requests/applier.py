@@ -78,6 +78,7 @@ class Applier:
         self._membership = membership
         self._maintainer = maintainer
         self._timers = timers
+
         self._backlog: deque[_QueuedSlot] = deque()  # the decided slots that wait to be applied
         self._backlog_bytes = 0
         self.has_backlog = False
@@ -87,7 +88,7 @@ class Applier:
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
-        """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
+        """Start from the store's configurations. `Paxos` may have newer ones, from slots not yet applied."""
         # A decided configuration takes effect `reconfig_delay_slots` slots later.
         self._schedule = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
@@ -118,6 +119,7 @@ class Applier:
         started_at = timers.clock()
         size_bytes = self._apply_backlog()
         timers.apply.observe(timers.clock() - started_at)
+
         self.has_backlog = bool(self._backlog)
         self._maintainer.on_applied(now, size_bytes=size_bytes)
         self._proposals.stopwatch.on_decided(decided, now)
@@ -141,7 +143,7 @@ class Applier:
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
 
     def _apply_backlog(self) -> int:
-        """Work on the backlog until it is empty or this iteration's budget is spent. A checkpoint allows none.
+        """Work on the backlog until it is empty or this iteration's budget is spent, except during a checkpoint.
 
         Returns:
             The size in bytes of the batches that were completed.
@@ -149,6 +151,7 @@ class Applier:
         if self._store.phase is Phase.CHECKPOINTING:
             self._scan_new_backlog_slots()
             return 0
+
         budget = self._config.apply_work_max
         size_bytes = 0
         resumed, self._suspended = self._suspended, None
@@ -156,6 +159,7 @@ class Applier:
             # A slot that spans iterations gets a smaller budget. This keeps the iterations short, which matters
             # because a lease renewal takes several iterations to be answered.
             budget = min(budget, WORK_PER_ITERATION)
+
         while self._backlog and budget > 0:
             work = resumed or self._apply_slot(self._backlog[0])
             for cost in work:
@@ -166,15 +170,19 @@ class Applier:
             else:
                 slot_bytes = self._dequeue()
                 size_bytes += slot_bytes
-                # SQLite can commit only between slots. Stop after finishing a resumed slot: otherwise every iteration
-                # might end in the middle of a slot, and nothing would be committed.
-                budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_WORK_UNIT
+                if resumed:
+                    # SQLite can commit only between slots. Without a stop here, every iteration might end in the
+                    # middle of a slot, and nothing would be committed.
+                    break
+                budget -= 1 + slot_bytes // BYTES_PER_WORK_UNIT
+
         self._scan_new_backlog_slots()
         return size_bytes
 
     def _apply_slot(self, queued: _QueuedSlot) -> Resumable[None]:
         slot, batch, _, configuration = queued
-        encoded = members = None
+        encoded = None
+        members = None
         # `decide` returns False for an outdated configuration from a deposed leader, which is applied as a no-op.
         if configuration is not None and self._schedule.decide(slot, configuration):
             self._schedule.drop_superseded(Slot(slot + 1))
@@ -183,6 +191,7 @@ class Applier:
             self._store.set_configurations(stored)
             _from_slot, encoded = stored[-1]
             members = member_set(configuration)
+
         results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded, members=members)
         if batch is not None:
             self._writes.on_applied(batch, results)
@@ -203,13 +212,17 @@ class Applier:
         """For each backlog slot not scanned yet, record the leases that it may end."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
-            lease_ids: list[int] = []
-            if batch is not None:
-                for entry in batch.entries:
-                    match entry.WhichOneof("command"):
-                        case "lease_revoke":
-                            lease_ids.append(entry.lease_revoke.ID)
-                        case "update_leases":
-                            lease_ids += entry.update_leases.expire
+            lease_ids = [] if batch is None else _leases_ended_by(batch)
             self._ending_leases_by_slot.append(lease_ids)
             self._ending_leases.update(lease_ids)
+
+
+def _leases_ended_by(batch: CommandBatch) -> list[int]:
+    lease_ids: list[int] = []
+    for entry in batch.entries:
+        match entry.WhichOneof("command"):
+            case "lease_revoke":
+                lease_ids.append(entry.lease_revoke.ID)
+            case "update_leases":
+                lease_ids += entry.update_leases.expire
+    return lease_ids

@@ -25,7 +25,7 @@ class ClusterClock:
     Args:
         wall: Returns the Unix time in seconds.
         monotonic: Returns the seconds since the machine booted.
-        boot_id: Identifies that boot, or is 0 if the system does not.
+        boot_id: Identifies that boot, or is 0 if the system has no boot ids.
         has_remote_clients: Whether the holder of a lease can outlive a reboot of this machine.
     """
 
@@ -57,7 +57,8 @@ class ClusterClock:
 
     def now_ms(self, configuration: Configuration) -> int:
         """Return the cluster's Unix time, or the local one while fewer than a majority of the clocks are known."""
-        return self._read(configuration)[0]
+        time_ms, _upper_ms = self._read(configuration)
+        return time_ms
 
     def stamp(self, origin: Origin, configuration: Configuration, *, latest_ms: int) -> None:
         """Write the time into a batch. Order a reset if the state's time, `latest_ms`, is far ahead of a majority."""
@@ -95,10 +96,14 @@ class ClusterClock:
         offsets = self._offsets_ms
         readings = [offsets[voter] + monotonic_ms for voter in configuration.voters if voter in offsets]
         readings.append(local_ms)
-        if len(readings) < (majority := configuration.quorum_size):
+        majority = configuration.quorum_size
+        if len(readings) < majority:
             return local_ms, None
+
         readings.sort()
         reached_ms = readings[-majority]
-        time_ms = local_ms if abs(local_ms - reached_ms) <= _TOLERANCE_MS else max(0, reached_ms)
+        is_local_close = abs(local_ms - reached_ms) <= _TOLERANCE_MS
+        time_ms = local_ms if is_local_close else max(0, reached_ms)
         # The local clock must agree to a reset, because after a pause the peers' readings are stale.
-        return time_ms, max(local_ms, readings[majority - 1])
+        upper_ms = max(local_ms, readings[majority - 1])
+        return time_ms, upper_ms

@@ -60,10 +60,11 @@ class LinearizableReads:
         """Whether a read is neither confirmed nor covered by the latest attempt."""
         if not self._pending:
             return False
-        return next(reversed(self._pending.values())) > max(self._latest_attempt, self._confirmed_attempt)
+        needed_by_newest_read = next(reversed(self._pending.values()))
+        return needed_by_newest_read > max(self._latest_attempt, self._confirmed_attempt)
 
     def start_attempt(self, *, sent_at: float = inf) -> int:
-        """Return the number of a new attempt. A leader's own have no `sent_at`, because they cannot be lost."""
+        """Return the number of a new attempt. A leader gives no `sent_at`, because its attempts cannot be lost."""
         self._latest_attempt = self._next_attempt
         self.sent_at = sent_at
         self._next_attempt += 1
@@ -97,14 +98,17 @@ class LinearizableReads:
         """Remove and return the ids of the reads that have a read index of at most `applied_end`."""
         if not self._awaiting_apply:
             return []
-        attempt = max([attempt for index, attempt in self._awaiting_apply if index <= applied_end], default=0)
+        applied_attempts = [attempt for index, attempt in self._awaiting_apply if index <= applied_end]
+        newest_applied = max(applied_attempts, default=0)
+
         ready = []
         oldest_waiting = self._next_attempt
         for request_id, first_attempt in self._pending.items():
-            if first_attempt > attempt:
+            if first_attempt > newest_applied:
                 oldest_waiting = first_attempt
                 break
             ready.append(request_id)
+
         for request_id in ready:
             del self._pending[request_id]
         self._awaiting_apply = [(index, later) for index, later in self._awaiting_apply if later >= oldest_waiting]

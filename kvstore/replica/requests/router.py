@@ -71,7 +71,8 @@ class Router:
         """Handle a follower's request or the leader's reply."""
         match message:
             case Forward():
-                if not self._writes.try_queue_forward(ReceivedForward(sender, message.message_id, message.batch)):
+                forward = ReceivedForward(sender, message.message_id, message.batch)
+                if not self._writes.try_queue_forward(forward):
                     self._send(sender, ForwardRejected(message.message_id))
             case ForwardRejected():
                 self._writes.forwards.retry(message.message_id)
@@ -113,7 +114,7 @@ class Router:
         self._leases.on_leadership_changed(now)
 
     def redirect_writes(self) -> None:
-        """Like `redirect`, but without using the store. A write that is applied before it is sent is skipped."""
+        """Requeue only the writes, without using the store. A write that is applied meanwhile is not sent again."""
         self._backoff_until = -inf
         self._proposals.requeue_writes_in_flight()
 
@@ -137,6 +138,7 @@ class Router:
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
         if self._writes.forwards.unanswered and not self._applier.has_backlog:
             self._retry_forwards(now)
+
         if self._renewals.has_queued and self._renewals.send_at <= now:
             self._dispatch_renewals(now)
         if self._reads.needs_attempt:
@@ -212,7 +214,9 @@ class Router:
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         has_writes = self._writes.queue.request_count > 0
-        deadline = self._proposals.next_proposal_at() if has_writes and not self._is_behind else inf
+        deadline = inf
+        if has_writes and not self._is_behind:
+            deadline = self._proposals.next_proposal_at()
         if self._paxos.is_leader:
             deadline = min(deadline, self._next_lease_proposal_at())
         if self._writes.forwards.unanswered and not self._applier.has_backlog:
@@ -221,11 +225,13 @@ class Router:
             deadline = min(deadline, self._next_reply_timeout_at())
         if self._renewals.has_queued and (self._paxos.is_leader or self._available_leader() is not None):
             deadline = min(deadline, self._renewals.send_at)
+
         if self._backoff_until > -inf:
-            has_queued = has_writes or self._reads.needs_attempt or self._renewals.has_queued
-            return min(deadline, self._backoff_until) if has_queued else deadline
-        can_forward = has_writes and self._available_leader() is not None
-        return min(deadline, self._next_forward_at()) if can_forward else deadline
+            if has_writes or self._reads.needs_attempt or self._renewals.has_queued:
+                deadline = min(deadline, self._backoff_until)
+        elif has_writes and self._available_leader() is not None:
+            deadline = min(deadline, self._next_forward_at())
+        return deadline
 
     def _next_reply_timeout_at(self) -> float:
         timeout_s = self._retry_timeout_s
@@ -239,7 +245,9 @@ class Router:
         """Return when the oldest forward times out."""
         timeout_s = self._config.forwarded_write_timeout_s
         retry_at = self._writes.forwards.next_retry_at(timeout_s)
-        return max(retry_at, min(self._slow_link_until, retry_at + (_SLOW_LINK_TIMEOUTS - 1) * timeout_s))
+        slow_link_retry_at = retry_at + (_SLOW_LINK_TIMEOUTS - 1) * timeout_s
+        postponed_until = min(self._slow_link_until, slow_link_retry_at)
+        return max(retry_at, postponed_until)
 
     def _retry_forwards(self, now: float) -> None:
         """Repeat overdue forwards, but wait much longer while they or their results are probably just slow."""
@@ -257,7 +265,8 @@ class Router:
         if self._paxos.is_leader:
             self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.start_attempt())
         elif (leader := self._available_leader()) is not None:
-            self._send(leader, ReadIndex(self._reads.start_attempt(sent_at=now), self._paxos.latest_promise))
+            attempt = self._reads.start_attempt(sent_at=now)
+            self._send(leader, ReadIndex(attempt, self._paxos.latest_promise))
 
     def _forward(self, *, is_due: bool, now: float) -> None:
         """Reject the forwards from other nodes. Then, if `is_due`, forward the local writes to the leader."""
@@ -265,15 +274,19 @@ class Router:
         if queue.forwarded_count:
             for forwarded in queue.take_received_forwards():
                 self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
-        if is_due and (leader := self._available_leader()) is not None:
-            while queue.request_count:
-                taken = queue.take(now)
-                if taken is None:
-                    break
-                self._send(leader, Forward(self._writes.forwards.track(taken.local, now), taken.batch))
+
+        leader = self._available_leader() if is_due else None
+        if leader is None:
+            return
+        while queue.request_count:
+            taken = queue.take(now)
+            if taken is None:
+                break
+            message_id = self._writes.forwards.track(taken.local, now)
+            self._send(leader, Forward(message_id, taken.batch))
 
     def _next_forward_at(self) -> float:
-        """Return until when the queued writes wait for their batch to grow. The policy is that of `Proposals`."""
+        """Return until when the queued writes wait for their batch to grow. `Proposals` describes the policy."""
         queue = self._writes.queue
         in_flight = self._writes.pending_count - queue.request_count
         return queue.due_at(in_flight=in_flight, round_trip_s=self._paxos.round_trip_timeout_s)
@@ -281,7 +294,8 @@ class Router:
     def _available_leader(self) -> AcceptorId | None:
         """Return the leader if it is a reachable peer and no backoff is active."""
         leader = self._paxos.leader
-        return leader if leader in self._reachable and self._backoff_until == -inf else None
+        is_available = leader in self._reachable and self._backoff_until == -inf
+        return leader if is_available else None
 
     @property
     def _awaits_reply(self) -> bool:

@@ -58,7 +58,9 @@ class Stopwatch:
         if self.started_ms == -inf:
             return self.downtime.elapsed_ms() if self.downtime else 0
         elapsed_max_ms = self._store.leases.tick_ms + _LATE_MAX_MS - self._stamped_ms
-        return int(max(0, min(int(now * 1000) - self.started_ms, elapsed_max_ms)))
+        measured_ms = int(now * 1000) - self.started_ms
+        capped_ms = min(measured_ms, elapsed_max_ms)
+        return int(max(0, capped_ms))
 
     def stamp(self, origin: Origin, now: float) -> None:
         """Record the elapsed time in a batch that is about to be proposed, and restart the stopwatch."""

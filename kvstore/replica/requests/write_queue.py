@@ -78,7 +78,8 @@ class WriteQueue:
         self._bytes_max = bytes_max
         self._taken_at = -inf
         self._items: deque[Write | ReceivedForward] = deque()
-        self.request_count = self.forwarded_count = 0
+        self.request_count = 0
+        self.forwarded_count = 0
 
     def add(self, item: Write | ReceivedForward) -> None:
         """Append an item."""
@@ -93,10 +94,10 @@ class WriteQueue:
         self.request_count += sum(write.request_count for write in writes)
 
     def due_at(self, *, in_flight: int, round_trip_s: float, is_log_syncing: bool = False) -> float:
-        """Return when to take a batch while `in_flight` requests of earlier ones are under way; -inf means at once.
+        """Return when to take a batch while `in_flight` requests of earlier batches are under way; -inf is now.
 
         Args:
-            is_log_syncing: The batch would then only wait for the next sync, so it may as well grow.
+            is_log_syncing: If true, a batch that is taken now would only wait for the next sync, so it may grow.
         """
         if not self.request_count:
             return inf
@@ -113,14 +114,17 @@ class WriteQueue:
         items = self._items
         size_bytes = 0
         add_entry = taken.batch.entries.add  # `extend` would copy each entry three times, by encoding and decoding it
+
         while items:
             item = items.popleft()
             if item.is_wanted:
                 requests = taken.request_count + item.request_count
-                size_bytes = size_bytes + item.size_bytes
-                if (requests > self._requests_max or size_bytes > self._bytes_max) and taken.request_count:
+                size_bytes += item.size_bytes
+                exceeds_limit = requests > self._requests_max or size_bytes > self._bytes_max
+                if exceeds_limit and taken.request_count:
                     items.appendleft(item)
                     break
+
                 taken.request_count = requests
                 if isinstance(item, Write):
                     item.attempts += 1

@@ -59,6 +59,7 @@ class WritePipeline:
         self._pending: dict[int, dict[int, Write]] = {}  # by attached session, and by first sequence number
         self._opening: dict[int, Write] = {}  # the requests to open a session, by request id
         self._next_open_request_id = 1
+
         # The node's own session
         self._session = 0  # 0 while none is open
         self._own_sessions: set[int] = set()  # includes expired ones, whose writes still get results
@@ -75,8 +76,10 @@ class WritePipeline:
         if self._sessionless_count + write.request_count > self._config.sessionless_writes_max:
             raise Overloaded
         self._sessionless_count += write.request_count
-        is_numbered = not self._unnumbered and self._try_to_number(write)  # it must not overtake waiting writes
-        if not is_numbered:
+        if self._unnumbered:
+            self._unnumbered[write] = None  # it must not overtake the waiting writes
+            return write
+        if not self._try_to_number(write):
             self._unnumbered[write] = None
         return write
 
@@ -86,7 +89,8 @@ class WritePipeline:
             del self._unnumbered[write]
             write.is_wanted = False
         elif write.is_wanted:
-            self._forget(self._pending[write.entry.session].pop(write.entry.sequence))
+            pending = self._pending[write.entry.session]
+            self._forget(pending.pop(write.entry.sequence))
         else:
             return False
         self._sessionless_count -= write.request_count
@@ -99,13 +103,16 @@ class WritePipeline:
             if self._own_open_request_id not in self._opening:
                 self._own_open_request_id = self.open_session()
             return False
+
         pending = self._pending[self._session]
         entry = write.entry
         sequence = self._next_sequence
         lowest = next(iter(pending), sequence)
-        room = min(lowest + self._window - sequence, self._config.pending_requests_max - self.pending_count)
-        if write.request_count > room:
+        room_in_window = lowest + self._window - sequence
+        room_on_node = self._config.pending_requests_max - self.pending_count
+        if write.request_count > min(room_in_window, room_on_node):
             return False
+
         entry.session = self._session
         entry.sequence = sequence
         entry.acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
@@ -117,12 +124,16 @@ class WritePipeline:
         return True
 
     def _number_waiting_writes(self) -> None:
-        while self._unnumbered and self._try_to_number(next(iter(self._unnumbered))):
+        while self._unnumbered:
+            oldest = next(iter(self._unnumbered))
+            if not self._try_to_number(oldest):
+                return
             self._unnumbered.popitem(last=False)
 
     def submit_without_deduplication(self, entry: Entry) -> Write:
         """Queue an internal entry without a session. It may be lost or applied twice."""
-        self.queue.add(write := Write(entry))
+        write = Write(entry)
+        self.queue.add(write)
         return write
 
     # Clients' sessions
@@ -140,7 +151,8 @@ class WritePipeline:
             is_transient=is_transient,
             replaces=replaces,
         )
-        self._opening[request_id] = write = Write(Entry(open_session=request))
+        write = Write(Entry(open_session=request))
+        self._opening[request_id] = write
         self.queue.add(write)
         return request_id
 
@@ -158,7 +170,8 @@ class WritePipeline:
         """Queue an attached session's entries, given in sequence order. Raises `Overloaded` if they do not fit."""
         writes = [Write(entry) for entry in entries]
         pending = self._pending[session]
-        if self.pending_count + sum(write.request_count for write in writes) > self._config.pending_requests_max:
+        request_count = sum(write.request_count for write in writes)
+        if self.pending_count + request_count > self._config.pending_requests_max:
             raise Overloaded
         for write in writes:
             sequence = write.entry.sequence
@@ -187,7 +200,8 @@ class WritePipeline:
     def _after_cancelling(self) -> None:
         """Use the room that became free, and keep the queue bounded while clients time out without a leader."""
         self._number_waiting_writes()
-        if self.queue.request_count - self.queue.forwarded_count > 2 * self.pending_count + _CANCELLED_MAX:
+        queued_locally = self.queue.request_count - self.queue.forwarded_count
+        if queued_locally > 2 * self.pending_count + _CANCELLED_MAX:
             self.queue.purge()
 
     # Forwarding and resending
@@ -233,6 +247,7 @@ class WritePipeline:
                 self.abandoned.settle(entry)
         if not self.pending_count and not self._opening:
             return
+
         by_session: dict[int, list[tuple[int, Result]]] = {}
         for entry, result in zip(batch.entries[:], results, strict=True):
             session = entry.session
@@ -245,12 +260,16 @@ class WritePipeline:
             write = pending.get(sequence)
             if write is None:
                 continue
+
             if session in self._own_sessions:
-                self._complete_sessionless(write, self._complete(pending.pop(sequence), result))
+                outcome = self._complete(pending.pop(sequence), result)
+                self._complete_sessionless(write, outcome)
             # The client may have sent the same puts through another node, grouped differently. The pending entry then
             # waits until it is applied itself.
             elif write.request_count == count_requests(entry):
-                by_session.setdefault(session, []).append((sequence, self._complete(pending.pop(sequence), result)))
+                outcome = self._complete(pending.pop(sequence), result)
+                by_session.setdefault(session, []).append((sequence, outcome))
+
         self.responses += [SessionResults(session, completed) for session, completed in by_session.items()]
         self._number_waiting_writes()
         if not self.pending_count and not self._opening and not self.abandoned:
@@ -268,7 +287,8 @@ class WritePipeline:
             if write.entry.session == self._session:
                 self._session = 0
             if not result.outcome_unknown:
-                write.entry.session = write.attempts = 0
+                write.entry.session = 0
+                write.attempts = 0
                 self._unnumbered[write] = None
                 return
         self._sessionless_count -= write.request_count
@@ -278,7 +298,8 @@ class WritePipeline:
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if not is_ours or request.number not in self._opening:
             return
-        self._opening.pop(request.number).is_wanted = False
+        write = self._opening.pop(request.number)
+        write.is_wanted = False
         if request.number == self._own_open_request_id:
             self._session = session
             self._next_sequence = 1
@@ -337,7 +358,8 @@ class Proposals:
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
         while self.next_proposal_at() <= now:
-            if (proposal := self._writes.queue.take(now)) is None:
+            proposal = self._writes.queue.take(now)
+            if proposal is None:
                 return
             self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()])
             self.propose(proposal, now)
@@ -357,10 +379,12 @@ class Proposals:
         origin.round = self._paxos.ballot.round
         self.stopwatch.stamp(origin, now)
         self._stamp_time(origin)
+
         # All leaders agree on a slot's configuration, so the rules change at one slot and never change back.
         proposal.batch.version = ClusterConfiguration.of(self._paxos.proposal_configuration).version
         value = proposal.batch.SerializeToString()
-        self.in_flight[self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)] = proposal
+        proposal_id = self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)
+        self.in_flight[proposal_id] = proposal
 
     def propose_entries(self, entries: Sequence[Entry], now: float) -> ProposedBatch:
         """Like `propose`, but for entries of the leader's own, which go ahead of the queued writes."""

@@ -10,7 +10,7 @@ revisions would leave the space taken, because a compaction can only discard the
 from collections import deque
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.replica.config import HistoryRetention
 from kvstore.replica.storage.quota import HistoryLimit, Quota
@@ -34,7 +34,14 @@ def revision_to_compact(*, compacted: int, expired: int, quiet: HistoryLimit, bu
             return compacted
         return limit.history.revision_keeping(limit.bytes_max * (1 - 1 / _STEPS))
 
-    return max(compacted, min(expired, to_fit(quiet)) if quiet.bytes_max else expired, *map(to_fit, budgets))
+    by_retention = min(expired, to_fit(quiet)) if quiet.bytes_max else expired
+    by_budgets = [to_fit(budget) for budget in budgets]
+    return max(compacted, by_retention, *by_budgets)
+
+
+class _Sample(NamedTuple):
+    taken_at: float
+    value: int
 
 
 class CounterSampler:
@@ -42,7 +49,7 @@ class CounterSampler:
 
     def __init__(self, *, age_s: float) -> None:
         self._age_s = age_s
-        self._samples: deque[tuple[float, int]] = deque()
+        self._samples: deque[_Sample] = deque()
         self._last_returned: int | None = None
         self.next_deadline = -inf
 
@@ -51,15 +58,19 @@ class CounterSampler:
 
         `value_before` takes an age in seconds, and returns the counter's value at that age, or None if it is unknown.
         """
-        ages_s = (self._age_s * step / _STEPS for step in range(_STEPS, 0, -1))
-        self._samples = deque((now - age_s, value) for age_s in ages_s if (value := value_before(age_s)) is not None)
+        self._samples.clear()
+        for step in range(_STEPS, 0, -1):
+            age_s = self._age_s * step / _STEPS
+            value = value_before(age_s)
+            if value is not None:
+                self._samples.append(_Sample(now - age_s, value))
         self.next_deadline = -inf
 
     def resume(self, *, paused_s: float) -> None:
         """Leave out a pause from the samples' ages, and have the next `poll` repeat the last result."""
-        self._samples = deque((sampled_at + paused_s, value) for sampled_at, value in self._samples)
+        self._samples = deque(_Sample(taken_at + paused_s, value) for taken_at, value in self._samples)
         if self._last_returned is not None:
-            self._samples.appendleft((-inf, self._last_returned))
+            self._samples.appendleft(_Sample(-inf, self._last_returned))
             self._last_returned = None
         self.next_deadline = -inf
 
@@ -67,13 +78,19 @@ class CounterSampler:
         """Sample `counter` if due, and return the newest sample that has reached `age_s` since the last call."""
         if now < self.next_deadline:
             return None
-        old_value = None
+        samples = self._samples
         interval_s = self._age_s / _STEPS
-        if not self._samples or now >= self._samples[-1][0] + interval_s:
-            self._samples.append((now, counter))
-        while now >= self._samples[0][0] + self._age_s:
-            old_value = self._last_returned = self._samples.popleft()[1]
-        self.next_deadline = min(self._samples[-1][0] + interval_s, self._samples[0][0] + self._age_s)
+        if not samples or now >= samples[-1].taken_at + interval_s:
+            samples.append(_Sample(now, counter))
+
+        old_value = None
+        while now >= samples[0].taken_at + self._age_s:
+            old_value = samples.popleft().value
+            self._last_returned = old_value
+
+        next_sample_at = samples[-1].taken_at + interval_s
+        next_result_at = samples[0].taken_at + self._age_s
+        self.next_deadline = min(next_sample_at, next_result_at)
         return old_value
 
 
@@ -81,7 +98,7 @@ class AutoCompactor:
     """Chooses compaction revisions, like etcd's periodic and revision compactors.
 
     Attributes:
-        early_count: The compactions that it has chosen for the sake of a budget.
+        early_count: How many compactions discarded history before it had expired, to stay within a budget.
     """
 
     def __init__(self, retention: HistoryRetention, store: StoreReader, quota: Quota) -> None:
@@ -89,7 +106,8 @@ class AutoCompactor:
         self._store = store
         self._quota = quota
         self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
-        self._expired_revision = self._proposed_revision = 0
+        self._expired_revision = 0
+        self._proposed_revision = 0
         self.early_count = 0
 
     def recall(self, now: float, *, time_ms: int) -> None:
@@ -111,25 +129,33 @@ class AutoCompactor:
     def poll(self, now: float, *, is_leader: bool) -> int | None:
         """Return the revision to compact now, if any. Each is returned once. A follower only keeps track of time."""
         store = self._store
-        retention = self._retention
         compacted = max(store.compacted_revision, self._proposed_revision)
-        if self._sampler is not None:
-            self._expired_revision = self._sampler.poll(now, counter=store.revision) or self._expired_revision
-        elif (count := retention.revisions) is not None:
-            step = max(count // _STEPS, _REVISIONS_STEP_MIN)
-            if store.revision - count >= max(compacted, self._expired_revision) + step:
-                self._expired_revision = store.revision - count
+        self._update_expired_revision(now, compacted=compacted)
         if not is_leader or store.is_blocked_by_corruption:
             self._proposed_revision = 0
             return None
+
         revision = revision_to_compact(
             compacted=compacted,
             expired=self._expired_revision,
-            quiet=HistoryLimit(store.key_index.history_in_database, retention.quiet_bytes),
+            quiet=HistoryLimit(store.key_index.history_in_database, self._retention.quiet_bytes),
             budgets=self._quota.history_budgets(),
         )
         if revision == compacted:
             return None
         self._proposed_revision = revision
-        self.early_count += revision > self._expired_revision
+        if revision > self._expired_revision:
+            self.early_count += 1
         return revision
+
+    def _update_expired_revision(self, now: float, *, compacted: int) -> None:
+        revision = self._store.revision
+        count = self._retention.revisions
+        if self._sampler is not None:
+            old_revision = self._sampler.poll(now, counter=revision)
+            if old_revision:
+                self._expired_revision = old_revision
+        elif count is not None:
+            step = max(count // _STEPS, _REVISIONS_STEP_MIN)
+            if revision - count >= max(compacted, self._expired_revision) + step:
+                self._expired_revision = revision - count

@@ -56,7 +56,7 @@ class DigestTable:
         return None
 
     def find_slot_matching_majority(self, *, since: Slot) -> Slot | None:
-        """Return the newest slot, not below `since`, at which the local hash is that of a majority of voters."""
+        """Return the newest slot, not below `since`, at which a majority of voters shares the local hash."""
         for end, (local, voters) in sorted(self._local.items(), reverse=True):
             if end >= since and self._majority(local, voters) == local.digest:
                 return end
@@ -65,20 +65,21 @@ class DigestTable:
     def find_split(self) -> Slot | None:
         """Return a slot for which all voters have reported and no hash has a majority."""
         for end, (local, voters) in self._local.items():
-            if len(self._digests_of_voters(local, voters)) == len(voters) and self._majority(local, voters) is None:
+            have_all_reported = len(self._digests_of_voters(local, voters)) == len(voters)
+            if have_all_reported and self._majority(local, voters) is None:
                 return end
         return None
 
     def _majority(self, local: StateDigest, voters: Collection[AcceptorId]) -> bytes | None:
         digests = self._digests_of_voters(local, voters)
-        return next((digest for digest in digests if 2 * digests.count(digest) > len(voters)), None)
+        for digest in digests:
+            if 2 * digests.count(digest) > len(voters):
+                return digest
+        return None
 
     def _digests_of_voters(self, local: StateDigest, voters: Collection[AcceptorId]) -> list[bytes]:
-        return [
-            other.digest
-            for sender, other in (self._remote.get(local.end, {}) | {self._acceptor_id: local}).items()
-            if sender in voters
-        ]
+        by_sender = self._remote.get(local.end, {}) | {self._acceptor_id: local}
+        return [message.digest for sender, message in by_sender.items() if sender in voters]
 
 
 def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
@@ -134,14 +135,18 @@ class CorruptionCheck:
             StateCorrupt: If the local hash differs from the majority's.
         """
         activations = self._store.alarms.corrupt_activation_count
-        if activations == self._activations_seen and end % CHECK_INTERVAL_SLOTS:
+        has_new_activation = activations != self._activations_seen
+        is_periodic_check = end % CHECK_INTERVAL_SLOTS == 0
+        if not has_new_activation and not is_periodic_check:
             return
-        if activations != self._activations_seen:
+
+        if has_new_activation:
             self._activations_seen = activations
             self._alarm_slot = end
             self._check_started = True
             if self.recheck_at == inf and self._has_alarm:
                 self.recheck_at = -inf
+
         digest = StateDigest(end, self._store.state_hash)
         self._digests.add_local(digest, configurations.at(end).voters)
         # Send to the current members, including those of any configuration that is about to take effect.
@@ -175,10 +180,12 @@ class CorruptionCheck:
         mismatch = self._digests.find_mismatch()
         if mismatch is not None:
             raise StateCorrupt(mismatch)
+
         split_slot = self._digests.find_split()
         if split_slot not in (None, self._last_split_slot) and not self._has_alarm:
             self._last_split_slot = split_slot
             self._write(corrupt_alarm_entry(self._acceptor_id))
+
         if self.recheck_at < inf:  # A recheck is scheduled, so this node may have an alarm to clear.
             match_slot = self._digests.find_slot_matching_majority(since=self._alarm_slot)
             if match_slot not in (None, self._last_cleared_slot) and self._has_alarm:

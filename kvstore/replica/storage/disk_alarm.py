@@ -12,7 +12,7 @@ from kvstore.state.reader import StoreReader
 
 
 class DiskAlarmProposer:
-    """Uses `submit` to raise the alarm while no quorum of live voters has room, and to end it once one has."""
+    """Uses `submit` to raise the alarm while no quorum of live voters has room, and to end it once a quorum has."""
 
     def __init__(self, paxos: Paxos, store: StoreReader, *, submit: Callable[[Entry], object]) -> None:
         self._paxos = paxos
@@ -29,17 +29,23 @@ class DiskAlarmProposer:
         verdicts = live_verdicts(progress, now)
         live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
         out_of_disk = [voter for voter in live if voter in verdicts and not verdicts[voter].has_room]
+
         # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
         with_room = [voter for voter in live if voter not in out_of_disk]
-        if sum(voter in progress.reports for voter in with_room) >= configuration.quorum_size:
+        known_with_room = [voter for voter in with_room if voter in progress.reports]
+        if len(known_with_room) >= configuration.quorum_size:
             member_ids: list[int] = []
         elif out_of_disk and len(with_room) < configuration.quorum_size:
             member_ids = sorted(map(node_id_of, out_of_disk))
         else:
             return
-        if member_ids != self._store.alarms.members_out_of_disk and (
-            member_ids != self._submitted or now >= self._resubmit_at
-        ):
+        self._submit_if_needed(member_ids, now)
+
+    def _submit_if_needed(self, member_ids: list[int], now: float) -> None:
+        """Submit the members that are out of disk, unless the store has this list or it was submitted recently."""
+        if member_ids == self._store.alarms.members_out_of_disk:
+            return
+        if member_ids != self._submitted or now >= self._resubmit_at:
             self._submitted = member_ids
             self._resubmit_at = now + self._paxos.config.election_timeout_s
             self._submit(Entry(disk_alarm=DiskAlarm(member_ids=member_ids)))

@@ -54,7 +54,7 @@ class GarbageCollectionScheduler:
         return self.next_deadline == inf and (is_compacted or self._writes.is_at_limit)
 
     def run_due(self, now: float, *, is_leader: bool = False) -> bool:
-        """Run one step if due, and return whether a checkpoint must follow. The file shrinks only at one.
+        """Run one step if due, and return whether a checkpoint must follow. Only checkpoints shrink the file.
 
         Steps grow with the write rate, so that collection also finishes on a busy replica.
         """
@@ -67,6 +67,7 @@ class GarbageCollectionScheduler:
         self._charge_for_new_rows(is_urgent=is_urgent)
         if now < self.next_deadline and not is_urgent:
             return False
+
         new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
         self._key_change_count = store.key_change_count
         self._writes.limit = self._writes_max
@@ -74,17 +75,22 @@ class GarbageCollectionScheduler:
         with store.pin(self._compacted_revision):
             rows_max = _GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else new_rows)
             ignore_pause = is_leader and pressure >= Pressure.ABORT_TRANSFERS
-            more = store.collect_garbage(rows_max=rows_max, ignore_pause=ignore_pause) or store.vacuum()
+            has_more = store.collect_garbage(rows_max=rows_max, ignore_pause=ignore_pause)
+            if not has_more:
+                has_more = store.vacuum()
         if not store.has_garbage or store.is_garbage_collection_blocked:
-            self._writes.owed_bytes = 0  # or writes would wait for the end of a read or a transfer
+            self._writes.owed_bytes = 0  # otherwise writes would wait for the end of a read or a transfer
         self._compacted_revision = store.compacted_revision
-        self.next_deadline = now + _GC_INTERVAL_S if more else inf
-        if not more:
+
+        if not has_more:
+            self.next_deadline = inf
             self._writes.limit = self._writes_max = _GC_WRITES_MIN  # the disk may be slower next time
-        return not more or self._writes.count >= self._writes.limit
+            return True
+        self.next_deadline = now + _GC_INTERVAL_S
+        return self._writes.count >= self._writes.limit
 
     def _charge_for_new_rows(self, *, is_urgent: bool) -> None:
-        """Add what was written since the previous call to the debt, which exists only while collection is urgent."""
+        """While collection is urgent, make it owe two bytes for each byte written since the previous call."""
         written_bytes = self._count_written_bytes()
         new_bytes = max(written_bytes - self._written_bytes, 0)  # a snapshot restarts the count
         self._written_bytes = written_bytes
@@ -110,7 +116,7 @@ class DiskScheduler:
 
     `commit` is `Replica.commit_state`.
 
-    What several iterations of the node's loop have applied is committed in one SQLite transaction. The log is the
+    The slots that several iterations of the loop have applied are committed in one SQLite transaction. The log is the
     durable copy, and slots lost in a crash are applied again. Committing every iteration would only add latency and
     rewrite the rows of frequently changed keys.
 
@@ -160,11 +166,13 @@ class DiskScheduler:
     def on_applied(self, now: float, *, size_bytes: int) -> None:
         """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`."""
         self._uncommitted_bytes += size_bytes
-        if self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
+        has_many_rows = self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX
+        if has_many_rows or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
             self.due_at = self._commit_at = now
         elif self._commit_at == inf:
             self._commit_at = now + _COMMIT_INTERVAL_S
             self.due_at = min(self.due_at, self._commit_at)
+
         self.log_retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
         if self.log_retention.first_slot != self._truncation_target:
             self.due_at = now
@@ -194,7 +202,11 @@ class DiskScheduler:
             self._uncommitted_bytes = 0
         if has_collected or self._store.is_checkpoint_due():
             self.needs_checkpoint = True
-        self.due_at = now if self.is_collection_owed else min(self._collector.next_deadline, self._commit_at)
+
+        if self.is_collection_owed:
+            self.due_at = now
+        else:
+            self.due_at = min(self._collector.next_deadline, self._commit_at)
 
     def begin_checkpoint(self, now: float) -> Callable[[], None]:
         """Commit, and return the job of `StoreMaintainer.begin_checkpoint`."""
@@ -206,7 +218,7 @@ class DiskScheduler:
         return self._store.begin_checkpoint()
 
     def end_checkpoint(self, now: float) -> None:
-        """Continue with the tasks that have waited for that job."""
+        """Continue with the tasks that have waited for the checkpoint."""
         self._collector.on_checkpointed(now, duration_s=now - self.checkpointing_since)
         self.checkpointing_since = inf
         self._store.end_checkpoint()

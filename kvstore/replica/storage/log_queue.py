@@ -40,7 +40,8 @@ class LogQueue:
         self._records: list[Record] = []
         self._records_bytes = 0
         self._syncing_records: tuple[Record, ...] = ()
-        self._queued_write_id = self._committed_write_id = WriteId(0)
+        self._queued_write_id = WriteId(0)
+        self._committed_write_id = WriteId(0)
         self._reads: dict[Hashable, ReadLog] = {}
         self._first_slot: Slot | None = None
         self._configuration: ClusterConfiguration | None = None
@@ -101,15 +102,20 @@ class LogQueue:
             self._committed_write_id = write.write_id
             self._syncing_records = write.records
             yield AppendLog(write)
+
         while self._reads:
-            yield self._reads.popitem()[1]
+            _reader, read = self._reads.popitem()
+            yield read
+
         if self._first_slot is not None:
             first_slot, self._first_slot = self._first_slot, None
             yield TruncateLog(first_slot)
             self._paxos.on_log_truncated(first_slot=first_slot)
+
         if self._configuration is not None:
             configuration, self._configuration = self._configuration, None
             yield MembershipChanged(configuration)
+
         if needs_sync:
             self.syncing_since = now
             yield SyncLog()

@@ -18,6 +18,11 @@ class _Segment(NamedTuple):
     size_bytes: int
 
 
+class _Pin(NamedTuple):
+    slot: Slot
+    extra_bytes_max: int
+
+
 class LogRetention:
     """Computes `first_slot`, which is the oldest slot that the log must retain and never decreases.
 
@@ -30,34 +35,40 @@ class LogRetention:
         self._slots_max = slots_max
         self._bytes_max = bytes_max
         self.first_slot = first_slot
+
         slots = applied_end - first_slot
-        self._segments = deque(
-            _Segment(Slot(first_slot + slots * n // _SEGMENTS), log_bytes // _SEGMENTS) for n in range(1, _SEGMENTS + 1)
-        )
-        self._bytes = sum(size for _, size in self._segments)
+        self._segments: deque[_Segment] = deque()
+        for number in range(1, _SEGMENTS + 1):
+            end = Slot(first_slot + slots * number // _SEGMENTS)
+            self._segments.append(_Segment(end, log_bytes // _SEGMENTS))
+        self._bytes = sum(segment.size_bytes for segment in self._segments)
         self._segment_start = applied_end
         self._segment_bytes = 0
-        self._pins: dict[object, tuple[Slot, int]] = {}
+        self._pins: dict[object, _Pin] = {}
 
     def on_applied(self, applied_end: Slot, *, size_bytes: int) -> None:
         """Account for newly applied slots below `applied_end`, whose values total `size_bytes`."""
         self._segment_bytes += size_bytes
         self._bytes += size_bytes
         slots = applied_end - self._segment_start
-        if slots >= self._slots_max // _SEGMENTS or self._segment_bytes >= self._bytes_max // _SEGMENTS:
+        is_segment_full = slots >= self._slots_max // _SEGMENTS or self._segment_bytes >= self._bytes_max // _SEGMENTS
+        if is_segment_full:
             self._segments.append(_Segment(applied_end, self._segment_bytes))
             self._segment_start = applied_end
             self._segment_bytes = 0
+
         while len(self._segments) > 1 and self._exceeds_limits(applied_end):
-            self.first_slot, size = self._segments.popleft()
-            self._bytes -= size
+            oldest = self._segments.popleft()
+            self.first_slot = oldest.end
+            self._bytes -= oldest.size_bytes
 
     def pin(self, owner: object, slot: Slot, *, extra_bytes_max: int) -> None:
         """Retain the log from `slot` on for a peer that is fetching a snapshot ending there.
 
         The pin gives way if the log would exceed its size limit by more than `extra_bytes_max`.
         """
-        self._pins[owner] = slot, max(0, min(extra_bytes_max, (_PINNED_FACTOR - 1) * self._bytes_max))
+        allowed_bytes = min(extra_bytes_max, (_PINNED_FACTOR - 1) * self._bytes_max)
+        self._pins[owner] = _Pin(slot, max(0, allowed_bytes))
 
     def unpin(self, owner: object) -> None:
         """Release the pin of `owner`, if it has one."""
@@ -66,11 +77,16 @@ class LogRetention:
     def on_snapshot_installed(self, applied_end: Slot) -> None:
         """Restart the accounting after a snapshot replaced all slots below `applied_end`."""
         self._segments.clear()
-        self._bytes = self._segment_bytes = 0
+        self._bytes = 0
+        self._segment_bytes = 0
         self.first_slot = self._segment_start = applied_end
 
     def _exceeds_limits(self, applied_end: Slot) -> bool:
         """Return whether the log is too large, given the pins on its oldest segment."""
-        extras = [extra for slot, extra in self._pins.values() if self.first_slot <= slot < self._segments[0].end]
-        slots_max = self._slots_max * (_PINNED_FACTOR if extras else 1)
-        return self._bytes > self._bytes_max + max(extras, default=0) or applied_end - self.first_slot > slots_max
+        slots_max = self._slots_max
+        bytes_max = self._bytes_max
+        pins = [pin for pin in self._pins.values() if self.first_slot <= pin.slot < self._segments[0].end]
+        if pins:
+            slots_max *= _PINNED_FACTOR
+            bytes_max += max(pin.extra_bytes_max for pin in pins)
+        return self._bytes > bytes_max or applied_end - self.first_slot > slots_max

@@ -68,7 +68,9 @@ class Maintainer:
         self._time_ms = time_ms
         self.compactor = AutoCompactor(config.history, store, quota)
         self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
-        self._has_recalled = self._has_leader = False
+
+        self._has_recalled = False
+        self._has_leader = False
         self._leadership_changed_at = 0.0
         self._next_history_bytes = inf
         self._replay_end = replay_end
@@ -86,6 +88,7 @@ class Maintainer:
             yield FetchSnapshot(source)
         if store.phase not in WRITABLE_PHASES:
             return
+
         if self._unpersisted is not None:
             self._persist_configuration(self._unpersisted)
         if now >= scheduler.due_at:
@@ -93,9 +96,11 @@ class Maintainer:
             if first_slot is not None and first_slot > self._paxos.status().first_slot:
                 self._log_queue.truncate(first_slot)
             scheduler.run_due(now, is_leader=self._paxos.is_leader)  # collects garbage and commits
+
         # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
         if scheduler.needs_checkpoint and self._log_queue.syncing_since >= now:
             yield CheckpointState(scheduler.begin_checkpoint(now))
+
         # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
         if now >= self._corruption_check.recheck_at:
             self._corruption_check.recheck(now)
@@ -117,6 +122,7 @@ class Maintainer:
         self._disk_alarm.run(now)
         if self._is_replaying:
             return
+
         self._scheduler.wake_collector(now, has_history_grown=self._has_history_grown())
         self._next_history_bytes = self._store.key_index.history_in_database.total_bytes + self._quota.history_bytes_min
         if self._has_leader:  # a follower keeps the timers running too
@@ -133,10 +139,14 @@ class Maintainer:
             self._submit(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))
 
     def _compact(self, now: float) -> None:
-        if not self._has_recalled and (time_ms := self._time_ms()) is not None:
-            self._has_recalled = True
-            self.compactor.recall(now, time_ms=time_ms)
-        if (revision := self.compactor.poll(now, is_leader=self._paxos.is_leader)) is not None:
+        if not self._has_recalled:
+            time_ms = self._time_ms()
+            if time_ms is not None:
+                self._has_recalled = True
+                self.compactor.recall(now, time_ms=time_ms)
+
+        revision = self.compactor.poll(now, is_leader=self._paxos.is_leader)
+        if revision is not None:
             self._submit(Entry(principal=INTERNAL_PRINCIPAL, compaction=CompactionRequest(revision=revision)))
 
     def next_deadline(self) -> float:
@@ -148,7 +158,7 @@ class Maintainer:
         return min(self._scheduler.due_at, self._corruption_check.recheck_at)
 
     def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
-        """Handle a peer's word on its state. Raises `StateCorrupt` if the local hash differs from the majority's."""
+        """Handle a peer's state hash or snapshot offer. Raises `StateCorrupt` if a majority has another hash."""
         if isinstance(message, StateDigest):
             self._corruption_check.receive(sender, message)
         elif message.first_slot > self._paxos.decided_end:  # the sender's log lacks slots that this node needs

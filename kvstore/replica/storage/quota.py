@@ -1,18 +1,19 @@
 """The leader's half of the storage quotas.
 
 The database's quota counts the bytes of the rows that are kept, not SQLite's pages, whose fill depends on the order of
-past writes. Two kinds of rows take no room from a write, until all rows together take twice the quota:
+past writes. Two kinds of rows do not count against the quota, until all rows together take twice the quota:
 
 - Compacted rows. Garbage collection can therefore yield to writes and wait for a backup.
 - History that yields to the quota. It can therefore stay until a write has really taken its place.
 
-The `Pressure` says how much of that second quota is taken, and so what garbage collection still yields to.
+The room between the quota and twice the quota is the *reserve*. The `Pressure` says how much of the reserve is taken,
+and so how urgent garbage collection is.
 
-The key index's quota bounds memory, so it lends no such room, and its history must yield before the quota is reached.
+The key index's quota bounds memory and cannot be exceeded, so history must be discarded before that quota is reached.
 
-Replicas collect garbage at their own pace and may have different quotas, so they cannot each check one when they apply
-a command. Instead, the leader writes its remaining room into each batch. `kvstore.state.alarms` charges the commands to
-that room, with the same result on every replica.
+Replicas collect garbage at their own pace and may have different quotas, so they cannot each check a quota when they
+apply a command. Instead, the leader writes its remaining room into each batch. `kvstore.state.alarms` charges the
+commands to that room, with the same result on every replica.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -91,7 +92,8 @@ class Quota:
 
     def required_bytes(self) -> int:
         """Return the database's size in use, without the history that would yield to writes."""
-        return self._store.live_bytes() + int(min(self._store.history_bytes(), self._database_history_min))
+        protected_history_bytes = min(self._store.history_bytes(), self._database_history_min)
+        return self._store.live_bytes() + int(protected_history_bytes)
 
     def _index_room_bytes(self) -> float:
         return self._index_bytes - self._store.index_size_in_use_bytes()
@@ -127,6 +129,7 @@ class Quota:
             room_bytes=2 * self._database_bytes - self._stored_bytes(),
             reserve_bytes=self._database_bytes,
         )
+
         index_room_bytes = max(self._index_room_bytes(), 0)
         on_index = _pressure(
             garbage_bytes=index.history_in_index.garbage_bytes(compacted),
@@ -155,14 +158,16 @@ class Quota:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config = self._config
         store = self._store
+        is_out_of_space = store.alarms.active and self._has_alarm()
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
-        if store.alarms.active and self._has_alarm() and not any(map(_may_end_alarm, unapplied)):
+        if is_out_of_space and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
+
         index = store.key_index
         stored_bytes = self._stored_bytes()
         if index.memory_bytes > self._index_bytes and self._index_room_bytes() < 0:
-            batch.quota_room.SetInParent()
+            batch.quota_room.SetInParent()  # a room of 0 bytes
             can_yield = self._index_history_bytes() > self._index_history_min
         elif self._database_bytes - stored_bytes < _AMPLE_ROOM_BYTES:
             room_bytes = self._database_bytes - self.required_bytes()
@@ -174,6 +179,7 @@ class Quota:
             can_yield = min(store.history_bytes(), room_bytes) > self._database_history_min
         else:
             return
+
         # Only an operator can end the alarm, so do not raise it while compaction or collection may still free room.
         if config.raises_quota_alarm and not (can_yield or store.has_garbage):
             batch.quota_room.member_id = node_id_of(config.acceptor_id)

@@ -36,17 +36,21 @@ class Divergence:
 
     def is_in_doubt(self, configuration: Configuration) -> bool:
         """Return whether the node must serve nothing for now, because it may be the one that has diverged."""
-        return not (self._diverged_slots.keys().isdisjoint(configuration.members) or self.is_confirmed(configuration))
+        has_diverged_member = not self._diverged_slots.keys().isdisjoint(configuration.members)
+        return has_diverged_member and not self.is_confirmed(configuration)
 
     def is_outvoted(self, configuration: Configuration) -> bool:
         """Return whether the node must stop for good, because the voters that may share its timeline are no quorum."""
-        return len(configuration.voters - self._diverged_slots.keys()) < configuration.quorum_size
+        possibly_agreeing = configuration.voters - self._diverged_slots.keys()
+        return len(possibly_agreeing) < configuration.quorum_size
 
     def describe(self) -> str:
-        """Return the disagreement, for the operator. There must be one."""
+        """Describe the divergence for the operator. At least one peer must have diverged."""
         peers = tuple(self._diverged_slots)
+        noun = "nodes" if len(peers) > 1 else "node"
+        slot = min(self._diverged_slots.values())
         return (
             f"the history of node {node_id_of(self._acceptor_id)} has diverged from that of "
-            f"{'nodes' if len(peers) > 1 else 'node'} {format_nodes(peers)} at or before slot "
-            f"{min(self._diverged_slots.values())}, probably because a data directory was restored from an old copy"
+            f"{noun} {format_nodes(peers)} at or before slot {slot}, "
+            "probably because a data directory was restored from an old copy"
         )

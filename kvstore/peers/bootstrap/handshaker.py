@@ -24,7 +24,7 @@ class LogHandshaker:
         start_id: Random for each start of the node.
         address: The peer address that the node advertises.
         release: The release of the node's software.
-        clock: Supplies the node's time, and receives those of its peers.
+        clock: Supplies the node's time, and receives the peers' times.
     """
 
     def __init__(
@@ -81,9 +81,9 @@ class LogHandshaker:
 
     def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
         """Return the rejection of a peer's handshake, or None. `configuration` is the newest that this node knows."""
-        # A running process never loses records, so a lower number from the same one is a handshake that was overtaken.
+        # A running process never loses records, so its log sequence seems to fall only if handshakes are reordered.
         last = self._last_accepted.get(handshake.acceptor_id)
-        is_same_process = last is not None and handshake.start_id == last.start_id != 0
+        is_same_process = last is not None and last.start_id != 0 and handshake.start_id == last.start_id
         context = HandshakeContext(
             acceptor_id=self._log.acceptor_id,
             cluster_id=self.cluster.cluster_id,
@@ -108,6 +108,6 @@ class LogHandshaker:
         return self._store.timeline.find_divergence(peer) if self._store else None
 
     def find_diverged_peers(self) -> dict[AcceptorId, int]:
-        """Compare the accepted peers again, and return a differing slot for each that is now on another timeline."""
+        """Compare the accepted peers again, and return a differing slot for each peer now on another timeline."""
         slots = {peer: self.find_divergence(handshake.timeline) for peer, handshake in self._last_accepted.items()}
         return {peer: slot for peer, slot in slots.items() if slot is not None}

@@ -105,10 +105,12 @@ class ClusterBootstrap:
     ) -> None:
         assert len(storage_id) == STORAGE_ID_BYTES, f"storage id has {len(storage_id)} bytes"
         assert node_id in peers or identity is not None, f"node {node_id} is not among the peers {sorted(peers)}"
+
         self.node_id = node_id
         self.peers = dict(sorted(peers.items()))
         self.outcome: ClusterIdentity | BootstrapFailure | None = identity
         self.other_nodes = [peer for peer in self.peers if peer != node_id]
+
         self._storage_id = storage_id
         self._settings = pb.InitialSettings(cluster_token=cluster_token, restored_from=restored_from)
         self._settings.peers.update(peers.items())
@@ -131,7 +133,10 @@ class ClusterBootstrap:
     @property
     def smaller_cluster_address(self) -> str | None:
         """The address of a peer that, as one of `differences` says, has formed a cluster without this node."""
-        return next((address for text, address in self._smaller_cluster.items() if text in self._differences), None)
+        for difference, address in self._smaller_cluster.items():
+            if difference in self._differences:
+                return address
+        return None
 
     @property
     def waiting_for(self) -> tuple[NodeId, ...]:
@@ -173,8 +178,10 @@ class ClusterBootstrap:
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """Return this node's identity and known storage ids, with an error if it refuses the caller."""
         # A node with a mistake in its own address cannot be reached, so its requests are the only sign of it.
-        if self.outcome is None and request.HasField("settings") and request.settings != self._settings:
+        has_other_settings = request.HasField("settings") and request.settings != self._settings
+        if self.outcome is None and has_other_settings:
             self._note(self._describe_mismatch(request.node_id, request.settings))
+
         storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
         return pb.HelloReply(
             node_id=self.node_id,
@@ -202,8 +209,10 @@ class ClusterBootstrap:
             self._storage_ids[node_id] = reply.storage_id
             self._ids_version += 1
             self._confirmed.clear()
-        complete = len(self._storage_ids) == len(self.peers)
-        if complete and ids_version == self._ids_version and _decode_storage_ids(reply) == self._storage_ids:
+
+        is_complete = len(self._storage_ids) == len(self.peers)
+        is_query_current = ids_version == self._ids_version
+        if is_complete and is_query_current and _decode_storage_ids(reply) == self._storage_ids:
             self._confirmed.add(node_id)
         self._finish_if_confirmed()
 
@@ -211,8 +220,9 @@ class ClusterBootstrap:
         storage_ids = _decode_storage_ids(reply)
         expected = storage_ids.get(self.node_id)
         is_foreign = expected != self._storage_id
-        # A node whose list lacked the others has formed a cluster without them. That is no reason for them to give up.
+        # A peer with an incomplete member list may have formed a smaller cluster. The other nodes then keep waiting.
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
+
         if is_foreign and is_minority and not self._auto_join:
             difference = (
                 f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: to "
@@ -231,9 +241,8 @@ class ClusterBootstrap:
                 f"but its members' storage ids hash to {derive_cluster_id(storage_ids).hex()}"
             )
         elif is_foreign:
-            self._fail(
-                _describe_non_member(self.node_id, self._storage_id, ClusterIdentity(reply.cluster_id, storage_ids))
-            )
+            identity = ClusterIdentity(reply.cluster_id, storage_ids)
+            self._fail(_describe_non_member(self.node_id, self._storage_id, identity))
         elif reply.settings.peers != self._settings.peers:
             self._fail(self._describe_mismatch(reply.node_id, reply.settings))
         else:
@@ -258,8 +267,11 @@ class ClusterBootstrap:
                 f"server or restore options differ: node {self.node_id} has {_describe_options(ours)}, "
                 f"node {other} has {_describe_options(theirs)}; use the same on all nodes"
             )
-        only_ours = _format_peers(dict(set(ours.peers.items()) - set(theirs.peers.items())))
-        only_theirs = _format_peers(dict(set(theirs.peers.items()) - set(ours.peers.items())))
+
+        our_peers = set(ours.peers.items())
+        their_peers = set(theirs.peers.items())
+        only_ours = _format_peers(dict(our_peers - their_peers))
+        only_theirs = _format_peers(dict(their_peers - our_peers))
         address = theirs.peers.get(other, "no address")
         return (
             f"{self._peers_flag} differs: node {other} ({address}) has {only_theirs or 'no entry'} where this node has "
@@ -282,9 +294,12 @@ class ClusterBootstrap:
 
 
 def _describe_options(settings: pb.InitialSettings) -> str:
-    token = f"the token {settings.cluster_token!r}" if settings.cluster_token else ""
-    backup = f"the backup {settings.restored_from}" if settings.restored_from else ""
-    return " and ".join(filter(None, (token, backup))) or "the defaults"
+    options = []
+    if settings.cluster_token:
+        options.append(f"the token {settings.cluster_token!r}")
+    if settings.restored_from:
+        options.append(f"the backup {settings.restored_from}")
+    return " and ".join(options) or "the defaults"
 
 
 def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterIdentity) -> str:
@@ -336,7 +351,8 @@ async def bootstrap_cluster(
         )
         while True:
             query = bootstrap.make_query()
-            if (reply := await to_peer.call_hello(address, query.request)) is None:
+            reply = await to_peer.call_hello(address, query.request)
+            if reply is None:
                 unreachable.add(node_id)
             else:
                 unreachable.discard(node_id)
@@ -344,12 +360,18 @@ async def bootstrap_cluster(
             if bootstrap.outcome is not None:
                 return
             await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
-            # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
-            # there are any, and otherwise those that have not confirmed.
-            missing = {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}
-            if missing:
-                waiting = f"waiting for initial members {_format_peers(missing)}"
-                report("; ".join([waiting, f"a new cluster needs all {len(bootstrap.peers)}", *bootstrap.differences]))
+            report_missing_peers()
+
+    def report_missing_peers() -> None:
+        # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if there are
+        # any, and otherwise those that have not confirmed.
+        missing = unreachable or bootstrap.waiting_for
+        if not missing:
+            return
+        addresses = {peer: bootstrap.peers[peer] for peer in missing}
+        waiting = f"waiting for initial members {_format_peers(addresses)}"
+        needed = f"a new cluster needs all {len(bootstrap.peers)}"
+        report("; ".join([waiting, needed, *bootstrap.differences]))
 
     tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.other_nodes]
     try:

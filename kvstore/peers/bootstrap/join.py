@@ -92,6 +92,7 @@ class Joiner:
         self._log = log
         self._address = address
         self._may_add_or_replace = auto_join and not must_rejoin(log)
+
         replaced_log = log.replaced_log
         join = Join(
             node_id=log.identity.node_id,
@@ -110,11 +111,15 @@ class Joiner:
             join=join_to_wire(join), cluster_id=replaced_log.cluster_id if replaced_log else b""
         )
         self.waiting_for = "no member has been contacted yet"
+
         self._attempts = itertools.count()
         self._seeds: list[str] = []
-        self.add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
+        self.add_seeds(seeds)
+        if replaced_log:
+            self.add_seeds(replaced_log.addresses)
         for entry in stored_configurations:
-            self.add_seeds(_started_addresses(ClusterConfiguration.of(entry.configuration)))
+            configuration = ClusterConfiguration.of(entry.configuration)
+            self.add_seeds(_started_addresses(configuration))
         if not self._seeds:
             raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
         self._foreign_seeds: set[str] = set()
@@ -122,7 +127,8 @@ class Joiner:
 
     def next_address(self) -> str:
         """Return the peer address to try next."""
-        self._current_seed = self._seeds[next(self._attempts) % len(self._seeds)]
+        attempt = next(self._attempts)
+        self._current_seed = self._seeds[attempt % len(self._seeds)]
         return self._current_seed
 
     def on_reply(self, reply: pb.JoinReply | None) -> bool:
@@ -138,10 +144,12 @@ class Joiner:
             self.waiting_for = f"{self._current_seed} is unreachable or has no quorum"
             return False
         try:
-            configuration, initial = map(configuration_from_wire, (reply.configuration, reply.initial))
+            configuration = configuration_from_wire(reply.configuration)
+            initial = configuration_from_wire(reply.initial)
         except MalformedMessage as error:
             self.waiting_for = f"{self._current_seed} sent an invalid reply: {error}"
             return False
+
         if reply.HasField("refusal"):
             self._on_refusal(refusal_from_wire(reply.refusal), configuration)
             return False
@@ -151,12 +159,19 @@ class Joiner:
                 f"a pre-release build founded the cluster at {self._current_seed}, so this release cannot be a member; "
                 f"remove this node from it, {prerelease.REMEDY}",
             )
+        self._store_membership(reply, configuration=configuration, initial=initial)
+        return True
+
+    def _store_membership(
+        self, reply: pb.JoinReply, *, configuration: ClusterConfiguration, initial: ClusterConfiguration
+    ) -> None:
         identity = self._log.identity
         member = configuration.acceptor_id_of(identity.node_id)
         if member is None or configuration.storage_ids.get(member) != identity.storage_id:
             raise JoinFailed(
                 RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"
             )
+
         self._log.store_cluster_info(
             ClusterInfo(
                 cluster_id=reply.cluster_id,
@@ -168,13 +183,13 @@ class Joiner:
                 latest_configuration=configuration,
             )
         )
-        return True
 
     def _on_refusal(self, refusal: Refusal, configuration: ClusterConfiguration) -> None:
         self.waiting_for = refusal.message
         if refusal.reason in _TEMPORARY_REASONS:
             self.add_seeds(_started_addresses(configuration))
             return
+
         join = self.request.join
         # With `auto_join`, only a refusal tells the node that it must ask to replace instead of add, or vice versa.
         wrong_guess = RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
@@ -182,6 +197,7 @@ class Joiner:
             join.replace = not join.replace
             self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.node_id}"
             return
+
         if refusal.reason is RefusalReason.WRONG_CLUSTER:
             # Another cluster may have taken over a former member's address.
             self._foreign_seeds.add(self._current_seed)
@@ -191,11 +207,12 @@ class Joiner:
 
     def add_seeds(self, addresses: Sequence[str]) -> None:
         """Add peer addresses to try."""
-        self._seeds = [seed for seed in dict.fromkeys([*self._seeds, *addresses]) if seed != self._address]
+        distinct = dict.fromkeys([*self._seeds, *addresses])
+        self._seeds = [seed for seed in distinct if seed != self._address]
 
 
 class ClusterContact:
-    """The calls of a node that receives no log entries yet. Each retry looks again for members that it may not know.
+    """Calls the cluster for a node that receives no log entries yet. Retries look up the seed addresses again.
 
     Args:
         call: Sends a request to a peer address. Returns None if that fails or times out.
@@ -228,7 +245,9 @@ class ClusterContact:
     async def refresh_membership(self, addresses: Sequence[str]) -> ClusterConfiguration:
         """Store and return the newest configuration that the nodes at `addresses`, or the seeds, know."""
         candidates = dict.fromkeys([*addresses, *await self._find_seeds()])
-        for reply in await asyncio.gather(*(self._call(address, pb.JoinRequest()) for address in candidates)):
+        calls = [self._call(address, pb.JoinRequest()) for address in candidates]
+        replies = await asyncio.gather(*calls)
+        for reply in replies:
             if reply is not None and reply.HasField("configuration"):
                 store_reported_membership(self._log, reply)
         assert self._log.cluster_info is not None, "the node has not joined"

@@ -2,10 +2,10 @@
 
 Nothing is written to disk or cached. A worker thread reads and verifies the next frame while this one is being sent.
 
-A transfer pauses garbage collection, and one to a peer also keeps the log from being truncated, because the peer needs
-the slots that follow the snapshot. Each of the two may use half of the disk's spare space, and lapses if the
-receiver stops reading. The transfer then fails instead of the node. So it does before a leader would refuse writes
-because of its garbage (`Pressure`).
+A transfer pauses garbage collection. A transfer to a peer also pins the log against truncation, because the peer needs
+the slots that follow the snapshot. The pause and the pin may each use half of the disk's spare space, and both lapse if
+the receiver stops reading, so that the transfer fails instead of the node. A leader also lets a transfer fail before
+uncollected garbage would make it refuse writes (`Pressure`).
 """
 
 import asyncio
@@ -44,7 +44,12 @@ _LOG_PIN_S: Final = 30.0  # long enough for a peer to install the snapshot and f
 async def between_iterations(post: Post, function: Callable[[float], T]) -> T:
     """Call `function` from the node's loop and return its result. An exception in it ends the node."""
     result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    post(lambda now: None if result.done() else result.set_result(function(now)))
+
+    def call_unless_cancelled(now: float) -> None:
+        if not result.done():
+            result.set_result(function(now))
+
+    post(call_unless_cancelled)
     return await result
 
 
@@ -68,7 +73,7 @@ class SnapshotSender:
     Args:
         name: Identifies this run of this node among all runs of the cluster's nodes.
         connect: Opens a connection to the committed state, which any thread may use.
-        room_bytes: Returns by how much the node's files can grow before it is low on disk space; negative if it is.
+        room_bytes: Returns by how much the node's files can grow before it is low on disk space. May be negative.
         on_corruption: Called if the state turns out to be corrupt.
         frame_rows_max: Limit on the rows in a frame.
     """
@@ -105,6 +110,7 @@ class SnapshotSender:
         store = self._store
         transfer = object()
         await self._wait_until_ready()
+
         version = store.history_version
         end = Slot(store.applied_end)
         allowance_bytes = self._room_bytes() // 2
@@ -117,7 +123,7 @@ class SnapshotSender:
                 store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
             gc_timeout.restart()
             if request is not None:
-                # The log counts its values, whose pages may be only half full.
+                # The limit counts the bytes of values, which may take twice as much space on disk.
                 replica.log_retention.pin(transfer, end, extra_bytes_max=allowance_bytes // 2)
                 log_timeout.restart()
 
@@ -157,7 +163,10 @@ class SnapshotSender:
 
     async def _read_frames(self, request: pb.SnapshotRequest | None) -> AsyncGenerator[Frame, None]:
         version = self._history_version
-        first_row = request.first_row if request is not None and request.history_version == version else 0
+        first_row = 0
+        if request is not None and request.history_version == version:
+            first_row = request.first_row  # the peer resumes an earlier transfer
+
         try:
             self._replica.commit_state()
             reader = SnapshotReader(
@@ -174,7 +183,7 @@ class SnapshotSender:
                     yield frame
                 finally:
                     await asyncio.wait([reading])  # a thread cannot be cancelled, and this one has the database open
-                    reading.exception()  # marks it as seen, in case the receiver is gone
+                    reading.exception()  # marks any exception as retrieved, in case the receiver is gone
                 self._check_still_valid(version)  # first, because rows that were deleted look like corruption
                 frame = reading.result()
             yield frame

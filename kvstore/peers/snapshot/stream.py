@@ -95,8 +95,8 @@ class SnapshotReader:
     Args:
         store: The state. Only the constructor uses it, so `read` may run in another thread.
         connect: Opens a connection to the committed state, which any thread may use.
-        history_version: For the summary.
-        first_row: The id from which on to read the history.
+        history_version: The value of `Summary.history_version`.
+        first_row: The id of the first history row to read.
         frame_rows_max: Limit on the rows in a history frame.
     """
 
@@ -122,7 +122,7 @@ class SnapshotReader:
             self._frames = _read_frames(_begin(connect), connect, self.summary, frame_rows_max)
 
     def read(self) -> Frame:
-        """Return the next frame. Read at least two, which ends the transaction that the constructor began.
+        """Return the next frame. The transaction that the constructor began stays open until the second call.
 
         Raises:
             StateCorrupt: If the state is corrupt.
@@ -152,7 +152,8 @@ def _read_frames(
 ) -> Iterator[Frame]:
     """Yield all frames. As a method, this would form a cycle with its reader that keeps the last frame in memory."""
     with closing(source):
-        yield Frame(FrameKind.SUMMARY, json.dumps(summary._asdict()).encode())
+        summary_json = json.dumps(summary._asdict())
+        yield Frame(FrameKind.SUMMARY, summary_json.encode())
         payload = _copy_tables(source)
     with closing(open_frame(payload)) as frame:
         verification = Verification(with_history=False)
@@ -161,6 +162,7 @@ def _read_frames(
         row_id_end = read_progress(frame).next_row_id
         history = _HistoryCheck(frame, row_id_end)
     yield Frame(FrameKind.TABLES, payload)
+
     start = max(summary.first_row, 1)
     rows_max = frame_rows_max
     while start < row_id_end:
@@ -170,6 +172,7 @@ def _read_frames(
         with closing(open_frame(payload)) as frame:
             history.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
+
     if not summary.first_row:  # otherwise only the receiver has seen all rows
         history.finish()
     yield Frame(FrameKind.END)
@@ -200,9 +203,11 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
         ).fetchone()
         if size_bytes <= _HISTORY_FRAME_BYTES or count == 1:
             break
-        rows_max = max(int(0.9 * count * _HISTORY_FRAME_BYTES / size_bytes), 1)
+        rows_that_fit = int(0.9 * count * _HISTORY_FRAME_BYTES / size_bytes)
+        rows_max = max(rows_that_fit, 1)
     if not count or last < start:
         raise StateCorrupt(f"rows {start} to {end - 1} are missing")
+
     (sql,) = source.execute("SELECT sql FROM main.sqlite_master WHERE name = ?", (_HISTORY,)).fetchone()
     _create_in_frame(source, sql)
     source.execute(f"INSERT OR FAIL INTO frame.{_HISTORY} SELECT * {rows}", (start, end, count))
@@ -242,11 +247,14 @@ class _HistoryCheck:
     def add(self, frame: sqlite3.Connection) -> None:
         rows = f"FROM {_HISTORY} t"
         check_rows(frame, rows, {})
-        self._missing_rows -= frame.execute(f"SELECT count(*) {rows}").fetchone()[0]
+        (count,) = frame.execute(f"SELECT count(*) {rows}").fetchone()
+        self._missing_rows -= count
+
         leased = frame.execute(f"SELECT id, lease {rows} WHERE lease != 0")
         self._rows_without_lease.update(row for row, lease in leased if lease not in self._leases)
         if self._rows_without_lease:
-            self._rows_without_lease.difference_update(row for (row,) in frame.execute(f"SELECT previous {rows}"))
+            replaced = frame.execute(f"SELECT previous {rows}")
+            self._rows_without_lease.difference_update(row for (row,) in replaced)
 
     def finish(self) -> None:
         if self._missing_rows:
@@ -272,19 +280,28 @@ class FrameDecoder:
             if len(buffer) < start:
                 break
             kind, length, checksum = _FRAME_HEADER.unpack_from(buffer, len(self._prefix))
-            is_first = bool(self._prefix)
-            is_summary = kind == FrameKind.SUMMARY
-            if not buffer.startswith(self._prefix) or kind not in list(FrameKind) or is_first != is_summary:
-                raise InvalidSnapshot("it is not a kvstore snapshot" if is_first else f"unexpected frame {kind!r}")
-            if len(buffer) < start + length:
+            self._check_header(kind)
+
+            end = start + length
+            if len(buffer) < end:
                 return
-            payload = bytes(memoryview(buffer)[start : start + length])
-            del buffer[: start + length]
+            payload = bytes(memoryview(buffer)[start:end])
+            del buffer[:end]
             if crc32(payload) != checksum:
                 raise InvalidSnapshot(f"checksum mismatch in a frame of {length} bytes")
+
             self._prefix = b""
             self.has_ended = kind == FrameKind.END
             yield Frame(FrameKind(kind), payload)
+
+    def _check_header(self, kind: bytes) -> None:
+        """Check that the stream starts with the magic bytes and a summary, and has only other frames after that."""
+        is_first = bool(self._prefix)
+        if is_first:
+            if not self._buffer.startswith(self._prefix) or kind != FrameKind.SUMMARY:
+                raise InvalidSnapshot("it is not a kvstore snapshot")
+        elif kind not in (FrameKind.TABLES, FrameKind.HISTORY, FrameKind.END):
+            raise InvalidSnapshot(f"unexpected frame {kind!r}")
 
 
 class SnapshotWriter:
@@ -341,7 +358,7 @@ class SnapshotWriter:
         """Call `copy` while `payload` is attached as the database `frame`.
 
         A prepared statement holds the root pages of its tables, and Python caches statements. `deserialize` does not
-        invalidate them, so they would read the next frame at the pages of this one. `DETACH` does.
+        invalidate them, so they would read the next frame at this frame's pages. `DETACH` invalidates them.
         """
         self.connection.execute("ATTACH ':memory:' AS frame")
         self.connection.deserialize(payload, name="frame")
@@ -352,7 +369,9 @@ class SnapshotWriter:
         connection = self.connection
         connection.execute("BEGIN")
         tables = connection.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall()
-        for name in (name for (name,) in tables if name != _HISTORY):
+        for (name,) in tables:
+            if name == _HISTORY:
+                continue
             connection.execute(f"DELETE FROM main.{name}")  # noqa: S608 - a resumed stream brings newer rows
             connection.execute(f"INSERT INTO main.{name} SELECT * FROM frame.{name}")  # noqa: S608
         write_fingerprint(connection)  # the sender's schema may be worded differently
@@ -365,10 +384,12 @@ class SnapshotWriter:
         first, last = connection.execute(f"SELECT min(id), max(id) FROM frame.{_HISTORY}").fetchone()  # noqa: S608
         if first is None or first < self.next_row:
             raise StateCorrupt(f"a frame starts at row {first}, but row {self.next_row} or a later one is next")
+
         rows = connection.execute(f"SELECT key, header FROM frame.{_HISTORY} ORDER BY id").fetchall()  # noqa: S608
         try:
             if self._with_index:
-                self._loader.add(*zip(*rows, strict=True))
+                keys, headers = zip(*rows, strict=True)
+                self._loader.add(keys, headers)
         except TypeError as error:
             raise StateCorrupt(f"a row from {first} to {last} has a column of the wrong type") from error
         self._row_count += len(rows)
@@ -378,7 +399,9 @@ class SnapshotWriter:
         connection = self.connection
         row_id_end = read_progress(connection).next_row_id
         check_row_count(connection, count=self._row_count, last=max(self.next_row - 1, 0), next_row_id=row_id_end)
+
         index = self._loader.finish()
-        if not {lease for (lease,) in connection.execute("SELECT id FROM leases")}.issuperset(index.lease_ids()):
+        leases = {lease for (lease,) in connection.execute("SELECT id FROM leases")}
+        if not leases.issuperset(index.lease_ids()):
             raise StateCorrupt("a key is attached to a missing lease")
         self.index = index

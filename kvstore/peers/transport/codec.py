@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvproto import paxos_pb2 as pb
+from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept, Message
 from kvstore.paxos.types import AcceptorId, Payload
@@ -121,7 +122,12 @@ def _decode_change_request(wire: pb.ChangeRequest) -> ChangeRequest:
     if name is None or not wire.change_id:
         raise MalformedMessage("ChangeRequest without a change or its id")
     kind = _CHANGES[name]
-    change = join_from_wire(wire.join) if kind is Join else kind(**fields_of(getattr(wire, name), kind))
+    change: Change
+    if kind is Join:
+        change = join_from_wire(wire.join)
+    else:
+        fields = fields_of(getattr(wire, name), kind)
+        change = kind(**fields)
     return ChangeRequest(wire.change_id, wire.epoch, change, decode_ballot(wire, "ballot"), wire.is_inherited)
 
 
@@ -165,7 +171,8 @@ def join_to_wire(join: Join) -> pb.JoinMember:
 
 def join_from_wire(wire: pb.JoinMember) -> Join:
     """Convert a `Join` from its protobuf form, without validating it."""
-    return replace(Join(**fields_of(wire, Join)), replaced_storage_ids=tuple(wire.replaced_storage_ids))
+    join = Join(**fields_of(wire, Join))
+    return replace(join, replaced_storage_ids=tuple(wire.replaced_storage_ids))
 
 
 def refusal_to_wire(refusal: Refusal) -> pb.Refusal:
@@ -175,12 +182,18 @@ def refusal_to_wire(refusal: Refusal) -> pb.Refusal:
 
 def refusal_from_wire(wire: pb.Refusal) -> Refusal:
     """Convert a refusal from its protobuf form. A reason that only a newer release knows becomes `INVALID`."""
-    return Refusal(
-        next((reason for reason in RefusalReason if reason.value == wire.reason), RefusalReason.INVALID), wire.message
-    )
+    try:
+        reason = RefusalReason(wire.reason)
+    except ValueError:
+        reason = RefusalReason.INVALID
+    return Refusal(reason, wire.message)
 
 
-_BATCH: Final = Field(lambda out, name, batch: getattr(out, name).CopyFrom(batch), getattr)
+def _encode_batch(out: pb.Forward, name: str, batch: CommandBatch) -> None:
+    getattr(out, name).CopyFrom(batch)
+
+
+_BATCH: Final = Field(_encode_batch, getattr)
 _TABLE: Final = MessageTable(
     {
         **paxos_codec.CODECS,

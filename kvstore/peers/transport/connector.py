@@ -2,6 +2,7 @@
 
 The RPCs `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot` are made with grpcio,
 through the stub that grpcio-tools generates.
+
 grpcio's TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
 relayed over a connection that has already been verified.
 """
@@ -37,7 +38,7 @@ logger = logging.getLogger(__name__)
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 _DIAL_TIMEOUT_S: Final = 3.0
-"""For TCP's handshake. Short, because the kernel answers even for a busy node, and waits ever longer to resend."""
+"""Limit on TCP's handshake. Short, because the kernel answers even for a busy node, and TCP's own retries back off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +67,9 @@ class Connector:
 
     @property
     def _dialing_tls(self) -> TlsCredentials | None:
-        return None if self.tls and self.tls.config.dials_plaintext and self.is_for_peer_port else self.tls
+        if self.tls and self.tls.config.dials_plaintext and self.is_for_peer_port:
+            return None
+        return self.tls
 
     def with_certificate_check(self, check: CertificateCheck) -> "Connector":
         """Return a connector that accepts only certificates that pass `check`."""
@@ -82,7 +85,9 @@ class Connector:
         """
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
-        secured = None if (tls := self._dialing_tls) is None else TlsTransport(tls)
+        tls = self._dialing_tls
+        secured = None if tls is None else TlsTransport(tls)
+
         found = None
         try:
             with contextlib.ExitStack() as cleanup:
@@ -150,7 +155,8 @@ class Connector:
         def start(channel: grpc.aio.Channel) -> Any:
             serialize = rpc.MemberListRequest.SerializeToString
             parse = rpc.MemberListResponse.FromString
-            return channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)(rpc.MemberListRequest())
+            member_list = channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)
+            return member_list(rpc.MemberListRequest())
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
 
@@ -159,7 +165,9 @@ class Connector:
     ) -> ReplyT | None:
         """Make a unary call on a new connection, and record why it failed."""
         fields = {"address": address}
-        reply = refusal = failure = None
+        reply = None
+        refusal = None
+        failure = None
         try:
             async with asyncio.timeout(timeout_s), self.channel(address) as channel:
                 reply = await start(channel)
@@ -174,21 +182,27 @@ class Connector:
         except OSError as error:
             failure = str(error) or f"no reply within {timeout_s:g} s"
             logger.debug("peer did not answer", extra={**fields, "reason": error})
+        self._record_errors(address, failure=failure, refusal=refusal)
+        return reply
+
+    def _record_errors(self, address: str, *, failure: str | None, refusal: str | None) -> None:
         self.connection_errors.pop(address, None)
         if failure:
             self.connection_errors[address] = failure
+
         previous = self.access_errors.pop(address, None)
         if refusal:
             self.access_errors[address] = refusal
             if refusal != previous:
-                logger.warning("cannot call another node", extra={**fields, "reason": refusal})
-        return reply
+                logger.warning("cannot call another node", extra={"address": address, "reason": refusal})
 
     def _check(self, certificate: Certificate, address: str) -> str | None:
         """Return why the certificate is not acceptable for a node at `address`, or None if it is."""
         assert self.tls is not None
-        if self.is_for_peer_port and (problem := self.tls.disallowed_name_reason(certificate)):
-            return problem
+        if self.is_for_peer_port:
+            problem = self.tls.disallowed_name_reason(certificate)
+            if problem:
+                return problem
         if self.check:
             return self.check(certificate)
         return certificate.node_mismatch_reason(node_id=None, addresses=[address])
@@ -200,8 +214,10 @@ async def _dial(found: list[str], port: int, protocol: asyncio.Protocol) -> asyn
     *others, last = found
 
     async def dial(address: str) -> asyncio.Transport:
-        async with asyncio.timeout(max(_DIAL_TIMEOUT_S / len(found), 1)):
-            return (await loop.create_connection(lambda: protocol, address, port))[0]
+        timeout_s = max(_DIAL_TIMEOUT_S / len(found), 1)
+        async with asyncio.timeout(timeout_s):
+            transport, _ = await loop.create_connection(lambda: protocol, address, port)
+            return transport
 
     for address in others:
         with contextlib.suppress(OSError):
@@ -217,7 +233,8 @@ class _Relay(asyncio.Protocol):
         self.refusal: str | None = None  # why the server did not accept the connection
         self._transport: asyncio.Transport | None = None
         self._early_output = b""
-        self._has_received = self._is_closed = False
+        self._has_received = False
+        self._is_closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -252,8 +269,12 @@ class _Relay(asyncio.Protocol):
             self._transport.write(data)
 
     def set_reading(self, is_reading: bool) -> None:
-        if self._transport is not None and not self._transport.is_closing():
-            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+        if self._transport is None or self._transport.is_closing():
+            return
+        if is_reading:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
 
     def close(self) -> None:
         self._is_closed = True
@@ -271,7 +292,8 @@ def _private_socket() -> Iterator[tuple[socket.socket, str]]:
             path = f"\0{name}"
             target = f"unix-abstract:{name}"
         else:
-            path = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/s"  # in an owner-only directory
+            directory = cleanup.enter_context(tempfile.TemporaryDirectory())  # only its owner can enter it
+            path = f"{directory}/s"
             target = f"unix:{path}"
         listening.bind(path)
         listening.setblocking(False)
@@ -291,7 +313,8 @@ async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protoc
             if sys.platform != "linux":
                 break
             # The option's value is a 12-byte `struct ucred`: pid, uid and gid.
-            pid, _, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+            pid, _uid, _gid = struct.unpack("iII", credentials)
             if pid == os.getpid():
                 break
             sock.close()

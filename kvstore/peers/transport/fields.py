@@ -47,7 +47,8 @@ def by_fields(kind: type, *, check: Callable[[Any], None] | None = None, **speci
             encode(out, name, getattr(message, name))
 
     def decode_fields(wire: Any) -> Any:
-        message = kind(*[decode(wire, name) for name, decode in decoders])
+        values = [decode(wire, name) for name, decode in decoders]
+        message = kind(*values)
         if check is not None:
             check(message)
         return message
@@ -62,14 +63,29 @@ def repeated(codec: Codec) -> Field:
         for item in items:
             codec.encode(getattr(out, name).add(), item)
 
-    return Field(encode_items, lambda wire, name: tuple(map(codec.decode, getattr(wire, name))))
+    def decode_items(wire: Any, name: str) -> tuple[Any, ...]:
+        return tuple(map(codec.decode, getattr(wire, name)))
+
+    return Field(encode_items, decode_items)
 
 
 def _optional(field: Field) -> Field:
-    return Field(
-        lambda out, name, value: None if value is None else field.encode(out, name, value),
-        lambda wire, name: field.decode(wire, name) if wire.HasField(name) else None,
-    )
+    def encode_if_set(out: Any, name: str, value: Any) -> None:
+        if value is not None:
+            field.encode(out, name, value)
+
+    def decode_if_set(wire: Any, name: str) -> Any:
+        return field.decode(wire, name) if wire.HasField(name) else None
+
+    return Field(encode_if_set, decode_if_set)
+
+
+def _encode_integers(out: Any, name: str, items: tuple[int, ...]) -> None:
+    getattr(out, name).extend(items)
+
+
+def _decode_integers(wire: Any, name: str) -> tuple[int, ...]:
+    return tuple(getattr(wire, name))
 
 
 def fields_of(source: Any, kind: Any = None) -> dict[str, Any]:
@@ -78,7 +94,7 @@ def fields_of(source: Any, kind: Any = None) -> dict[str, Any]:
 
 
 class MessageTable:
-    """Converts `pb.PeerMessage`, which holds one message in the field of its type, with the codecs of those types."""
+    """Converts messages to and from `pb.PeerMessage`, which has one field for each message type in `codecs`."""
 
     def __init__(self, codecs: Mapping[type, Codec]) -> None:
         members = pb.PeerMessage.DESCRIPTOR.fields
@@ -162,7 +178,8 @@ def _decode_ballot_or_zero(wire: Any, name: str) -> Ballot:
     ballot = getattr(wire, name)
     if ballot.round > SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"round {ballot.round} exceeds {SQLITE_INTEGER_MAX}")
-    if (ballot.round == 0) != (ballot.acceptor_id == 0) or ballot.acceptor_id > SQLITE_INTEGER_MAX:
+    is_partly_zero = (ballot.round == 0) != (ballot.acceptor_id == 0)
+    if is_partly_zero or ballot.acceptor_id > SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"invalid ballot {ballot.round}.{ballot.acceptor_id}")
     return Ballot(ballot.round, AcceptorId(ballot.acceptor_id))
 
@@ -201,6 +218,7 @@ def configuration_from_wire(wire: pb.Configuration) -> ClusterConfiguration:
         raise MalformedMessage(f"promoting and leaving members must be among the learners {learners}")
     if wire.epoch > SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"epoch {wire.epoch} exceeds {SQLITE_INTEGER_MAX}")
+
     return ClusterConfiguration(
         epoch=wire.epoch,
         voters=tuple(AcceptorId(voter) for voter in voters),
@@ -228,7 +246,5 @@ _FIELD_TYPES: Final[dict[object, Field]] = {
     Slot | None: _optional(_SLOT),
     Ballot: Field(encode_ballot, decode_ballot),
     Value: Field(_encode_value, _decode_value),
-    tuple[int, ...]: Field(
-        lambda out, name, items: getattr(out, name).extend(items), lambda wire, name: tuple(getattr(wire, name))
-    ),
+    tuple[int, ...]: Field(_encode_integers, _decode_integers),
 }

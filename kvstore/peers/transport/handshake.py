@@ -139,6 +139,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
             f"this node to cluster {context.cluster_id.hex()}",
             cluster_id=context.cluster_id,
         )
+
     # This comes first: the membership and the log sequences of another timeline mean nothing in this one.
     if context.diverged_slot is not None:
         return HandshakeRejection(
@@ -146,6 +147,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
             f"values at or before slot {context.diverged_slot}",
             diverged_slot=context.diverged_slot,
         )
+
     newest = context.configuration
     if handshake.configuration.epoch > newest.epoch:
         newest = handshake.configuration
@@ -158,6 +160,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
     )
     if reason is not None:
         return HandshakeRejection(reason, configuration=context.configuration)
+
     if handshake.incarnation < context.incarnation_seen:
         return HandshakeRejection(
             f"node {peer} has incarnation {handshake.incarnation}, below the last seen, "
@@ -191,7 +194,9 @@ def _check_member(handshake: Handshake, configuration: ClusterConfiguration) -> 
 
 
 def _check_destination(handshake: Handshake, acceptor_id: AcceptorId) -> str | None:
-    peer, dialed, reached = map(node_id_of, (handshake.acceptor_id, handshake.to_acceptor_id, acceptor_id))
+    peer = node_id_of(handshake.acceptor_id)
+    dialed = node_id_of(handshake.to_acceptor_id)
+    reached = node_id_of(acceptor_id)
     if handshake.to_acceptor_id != acceptor_id:
         found = "another generation of it" if dialed == reached else f"node {reached}"
         return f"node {peer} dialed node {dialed}, but reached {found}"
@@ -233,7 +238,8 @@ def _runs_to_wire(timeline: TimelineTail) -> list[pb.Run]:
 
 
 def _timeline_from_wire(wire: pb.Handshake | pb.HandshakeReply) -> TimelineTail:
-    return TimelineTail(wire.applied_end, tuple(Run(run.first_slot, run.digest) for run in wire.runs))
+    runs = tuple(Run(run.first_slot, run.digest) for run in wire.runs)
+    return TimelineTail(wire.applied_end, runs)
 
 
 def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
@@ -269,12 +275,14 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
     if wire.acceptor_id == 0:
         raise MalformedMessage("handshake has the invalid node id 0")
     for name in ("acceptor_id", "incarnation", "log_sequence", "time_ms"):
-        if getattr(wire, name) > SQLITE_INTEGER_MAX:
-            raise MalformedMessage(f"node {peer} has {name} {getattr(wire, name)}, above {SQLITE_INTEGER_MAX}")
+        number = getattr(wire, name)
+        if number > SQLITE_INTEGER_MAX:
+            raise MalformedMessage(f"node {peer} has {name} {number}, above {SQLITE_INTEGER_MAX}")
     if len(wire.runs) > TAIL_RUNS_MAX:
         raise MalformedMessage(f"node {peer} sent {len(wire.runs)} runs, more than {TAIL_RUNS_MAX}")
     if not wire.HasField("configuration"):
         raise MalformedMessage(f"node {peer} sent a handshake without a configuration")
+
     return Handshake(
         version=wire.protocol_version,
         cluster_id=wire.cluster_id,

@@ -51,7 +51,8 @@ def read_traffic(sock: socket.socket) -> Traffic | None:
         return None
     # Allow three round trips where TCP (RFC 6298) allows one: while a new transfer fills a queue on the path, the delay
     # doubles with each round trip.
-    return Traffic(sent, received, (3 * round_trip_us + 4 * variation_us) / 1e6)
+    answer_timeout_us = 3 * round_trip_us + 4 * variation_us
+    return Traffic(sent, received, answer_timeout_us / 1e6)
 
 
 class HostMonitor:
@@ -93,22 +94,27 @@ class HostMonitor:
         if leader is None or traffic is None:
             self._last_heard = None
             return
+
         if self._last_heard != (leader, traffic.received):
             self._last_heard = (leader, traffic.received)
             self._silent_polls = self._unanswered = 0
             self._sent = None
             self._has_reported = False
             return
+
         self._silent_polls += 1
         overdue_s = self._silent_polls * self.interval_s - self._heartbeat_s
         if overdue_s < 0 or self._has_reported:
             return
+
         # A probe counts only if it left this host. TCP holds it back while it recovers from a loss, and while the
         # leader's receive buffer is full because its process is not reading.
         if self._sent not in (None, traffic.sent):
             self._unanswered += 1
         self._sent = traffic.sent
-        if self._unanswered >= _UNANSWERED_PROBES and overdue_s >= max(traffic.answer_timeout_s, self._patience_s):
+
+        has_waited_enough = overdue_s >= max(traffic.answer_timeout_s, self._patience_s)
+        if self._unanswered >= _UNANSWERED_PROBES and has_waited_enough:
             self._has_reported = True
             self._on_vanished(leader)
         else:

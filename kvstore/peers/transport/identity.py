@@ -55,7 +55,8 @@ class PeerCertificateChecker:
         """Adopt a newer member list."""
         listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
         if self._configuration is not None:
-            for node_id, _ in self._listed_addresses.items() - listed.items():
+            moved_or_removed = self._listed_addresses.items() - listed.items()
+            for node_id, _address in moved_or_removed:
                 self._overrides.pop(node_id, None)
         self._configuration = configuration
         self._listed_addresses = listed
@@ -71,6 +72,7 @@ class PeerCertificateChecker:
                     f"{certificate} is valid only for known members, and node {node_id} is not one; if the node that "
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
+
         problem = certificate.node_mismatch_reason(node_id, known or [claimed_address])
         is_identified_by_host = certificate.is_server_certificate and not certificate.node_ids
         if problem and known and is_identified_by_host:
@@ -95,6 +97,7 @@ class PeerCertificateChecker:
         join = request.join
         if problem := certificate.node_mismatch_reason(join.node_id, [join.address]):
             return problem
+
         assert self._configuration is not None, "only members serve Join"
         if not self._proves_holder_is_node(certificate):
             if join.node_id not in self._listed_addresses:

@@ -135,6 +135,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         is_local = host == "::1" or host.removeprefix("::ffff:").startswith("127.")
         value = encode_client_port(self._local_client_port, caller_port=port) if is_local else 0
         self._connection.send_setting(PEER_PORT_SETTING, value)
+
         super().connection_made(transport)
         self.certificate = transport.get_extra_info("certificate")
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
@@ -143,11 +144,13 @@ class InboundConnection(Http2Socket[ReplyStream]):
         """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
         if not self._calls.last_stream_id:  # no call has been opened yet
             warn_if_tls_on_plaintext_port(data, self._transport)
+
         now = self._loop.time()
         acknowledges = now >= self._next_ack_at and self._ack_stream_id in self._handlers
         if acknowledges:
             self._next_ack_at = now + ACK_INTERVAL_S
             self._calls.send(self._ack_stream_id, b"")
+
         for event in self._receive(data):
             match event:
                 case MessageReceived():  # the usual event; capturing its fields in the pattern is slower
@@ -163,10 +166,12 @@ class InboundConnection(Http2Socket[ReplyStream]):
                 case Cancelled(stream_id):
                     self._remove_call(stream_id)
                 case Drained(stream_id):  # the call's send queue is empty again
-                    if (reply := self._streams.get(stream_id)) is not None:  # the call may have ended meanwhile
+                    reply = self._streams.get(stream_id)
+                    if reply is not None:  # the call may have ended meanwhile
                         reply.resume()
                 case _:
                     assert_never(event)
+
         if acknowledges and self._calls.has_incomplete_message(self._ack_stream_id):
             self._heard_from()
         if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
@@ -219,12 +224,15 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def _check_idle(self) -> None:
         """Close the connection if unused since the last check, and end calls that have still sent no message."""
-        if not self._calls.streams and self._calls.last_stream_id == self._last_checked_stream_id:
+        has_new_calls = self._calls.last_stream_id != self._last_checked_stream_id
+        if not self._calls.streams and not has_new_calls:
             self.close()
             return
         self._last_checked_stream_id = self._calls.last_stream_id
+
         without_message = set(self._calls.awaiting_first_message())
-        for stream_id in sorted(without_message & self._calls_without_message):
+        overdue = without_message & self._calls_without_message
+        for stream_id in sorted(overdue):
             self.end(stream_id, Code.DEADLINE_EXCEEDED, "timed out waiting for the handshake")
         self._calls_without_message = without_message
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)

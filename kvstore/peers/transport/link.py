@@ -80,7 +80,8 @@ class OutboundQueue:
             self.dropped += 1
             return
         while self._is_full_for(encoded):
-            self.size_bytes -= len(self._encoded.popleft())
+            oldest = self._encoded.popleft()
+            self.size_bytes -= len(oldest)
             self.dropped += 1
         self._encoded.append(encoded)
         self.size_bytes += len(encoded)
@@ -89,9 +90,12 @@ class OutboundQueue:
         """Dequeue the oldest messages up to `bytes_max` in total. The first may exceed that limit."""
         taken: list[bytes] = []
         size = 0
-        while self._encoded and (not taken or size + len(self._encoded[0]) <= bytes_max):
+        while self._encoded:
+            next_size = len(self._encoded[0])
+            if taken and size + next_size > bytes_max:
+                break
             taken.append(self._encoded.popleft())
-            size += len(taken[-1])
+            size += next_size
         self.size_bytes -= size
         return taken
 
@@ -103,7 +107,9 @@ class OutboundQueue:
 
 def backoff_s(attempt: int, rng: Random) -> float:
     """Return the jittered exponential delay before redialing after `attempt` consecutive failures."""
-    return float(min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2 ** min(attempt, 16)) * (0.5 + rng.random() / 2))
+    exponential_s: float = BACKOFF_MIN_S * 2 ** min(attempt, 16)
+    jitter = 0.5 + rng.random() / 2
+    return min(BACKOFF_MAX_S, exponential_s) * jitter
 
 
 class _LinkCall(asyncio.Protocol):
@@ -138,7 +144,9 @@ class _LinkCall(asyncio.Protocol):
             self._transport.write(self._call.take_output())
 
     def traffic(self) -> Traffic | None:
-        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        if self._transport is None:
+            return None
+        sock = self._transport.get_extra_info("socket")
         return None if sock is None else read_traffic(sock)
 
     def ping_if_due(self) -> None:
@@ -172,6 +180,7 @@ class _LinkCall(asyncio.Protocol):
                 self.end("the peer sent a second handshake reply")
             else:
                 self._on_ack()  # an empty message acknowledges the bytes that the peer has received
+
         if awaited_ping_reply and not self._call.awaits_ping_reply:
             self._round_trips.observe(time.perf_counter() - self._pinged_at)
         if self._call.end_reason is not None:
@@ -244,6 +253,7 @@ class PeerLink:
         self._on_lost = on_lost
         self._on_rejected = on_rejected
         self._connector = connector
+
         self._stream: _Stream | None = None
         self._watchdog = Watchdog(connector, address, send_keepalive=self.send_keepalive)
         self._redial = asyncio.Event()
@@ -251,7 +261,8 @@ class PeerLink:
         self._task: asyncio.Task[None] | None = None
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: dict[str, str] = {}  # by address
-        self.bytes_sent = self.failed_connections = 0
+        self.bytes_sent = 0
+        self.failed_connections = 0
         self.round_trips = Histogram(doubling_buckets(0.0001, 16))  # etcd's buckets
 
     @property
@@ -268,9 +279,11 @@ class PeerLink:
         """Write encoded messages to the socket, or else queue them. Never blocks, but may drop messages."""
         stream = self._stream
         fits_frame = sum(map(len, encoded)) <= _FRAME_BATCH_BYTES
-        if stream is not None and fits_frame and not self.queue.size_bytes and stream.call.is_writable:
+        may_skip_queue = fits_frame and not self.queue.size_bytes
+        if may_skip_queue and stream is not None and stream.call.is_writable:
             self._send_frame(stream, encoded)
             return
+
         for message in encoded:
             if len(message) <= FRAME_BYTES_MAX - _OVERHEAD_BYTES:
                 self.queue.push(message)
@@ -281,7 +294,8 @@ class PeerLink:
 
     def flush(self) -> None:
         """Write queued messages to the socket. If the link is down or congested, they are written once it recovers."""
-        if (stream := self._stream) is None:
+        stream = self._stream
+        if stream is None:
             return
         while self.queue and stream.call.is_writable:
             self._send_frame(stream, self.queue.take(bytes_max=_FRAME_BATCH_BYTES))
@@ -334,12 +348,11 @@ class PeerLink:
             failure = await self._connect()
             if self._closing:
                 return
-            self.failed_connections += 1
-            if failure != self._last_failure.get(self.address):
-                logger.info("peer link down", extra={**self._log_fields, "reason": failure})
-            self._last_failure[self.address] = failure
+            self._record_failure(failure)
+
             # A connection that broke at once does not count as recovery.
-            attempt = 0 if loop.time() - dialed_at > BACKOFF_MAX_S else attempt
+            if loop.time() - dialed_at > BACKOFF_MAX_S:
+                attempt = 0
             wait_s = backoff_s(attempt, self._rng)
             if loop.time() - redialed_at < BACKOFF_MAX_S:
                 # Two nodes that accept and then drop each other's streams must not redial in a tight loop.
@@ -351,10 +364,19 @@ class PeerLink:
                         redialed_at = loop.time()
             attempt += 1
 
+    def _record_failure(self, reason: str) -> None:
+        self.failed_connections += 1
+        if reason != self._last_failure.get(self.address):
+            logger.info("peer link down", extra={**self._log_fields, "reason": reason})
+        self._last_failure[self.address] = reason
+
     async def _connect(self) -> str:
         """Run one connection, and return why it ended."""
-        self._log_fields["address"] = self._watchdog.address = self.address = self._addresses[0]
+        self.address = self._addresses[0]
         self._addresses.rotate(-1)
+        self._watchdog.address = self.address
+        self._log_fields["address"] = self.address
+
         call = _LinkCall(
             ClientCall(LINK_METHOD, authority=self.address, scheme=self._connector.scheme),
             self.round_trips,
@@ -378,8 +400,11 @@ class PeerLink:
         handshake = self._make_handshake()
         if call.is_writable:
             call.send(encode_frame((), handshake=handshake_to_wire(handshake)))
-        if (raw := await call.reply) is None:  # the watchdog limits this wait
-            return f"closed without a handshake reply: {await call.ended}"
+        raw = await call.reply  # the watchdog limits this wait
+        if raw is None:
+            reason = await call.ended
+            return f"closed without a handshake reply: {reason}"
+
         try:
             reply = pb.HandshakeReply.FromString(raw)
             rejection = None if reply.accepted else rejection_from_wire(reply)
@@ -387,6 +412,7 @@ class PeerLink:
             return f"malformed handshake reply of {len(raw)} bytes; check --peers"
         if rejection is not None:
             return self._handle_rejection(rejection)
+
         if reply.acceptor_id != self.peer:
             expected = node_id_of(self.peer)
             found = node_id_of(AcceptorId(reply.acceptor_id))
@@ -410,13 +436,15 @@ class PeerLink:
         self._last_failure.clear()
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
+
         self._stream = _Stream(call, handshake, -math.inf)  # the handshake may have changed while it was in transit
         self._watchdog.record_progress()
         logger.info("peer link up", extra=self._log_fields)
         self._on_up(self.peer)
         try:
             self.flush()
-            return f"closed: {await call.ended}"
+            reason = await call.ended
+            return f"closed: {reason}"
         finally:
             self._stream = None
             if not self._closing:
@@ -425,9 +453,14 @@ class PeerLink:
     def _send_frame(self, stream: _Stream, encoded: Sequence[bytes]) -> None:
         """Send messages, together with the handshake if a refresh is due and the handshake has changed."""
         refresh = None
-        if (now := time.monotonic()) - stream.refreshed_at >= _HANDSHAKE_REFRESH_INTERVAL_S:
-            previous, stream.handshake, stream.refreshed_at = stream.handshake, self._make_handshake(), now
-            refresh = None if stream.handshake == previous else handshake_to_wire(stream.handshake)
+        now = time.monotonic()
+        if now - stream.refreshed_at >= _HANDSHAKE_REFRESH_INTERVAL_S:
+            previous = stream.handshake
+            stream.handshake = self._make_handshake()
+            stream.refreshed_at = now
+            if stream.handshake != previous:
+                refresh = handshake_to_wire(stream.handshake)
+
         frame = encode_frame(encoded, handshake=refresh)
         stream.call.send(frame)
         self.bytes_sent += len(frame)

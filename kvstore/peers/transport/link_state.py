@@ -54,8 +54,9 @@ class LinkState(Generic[PeerId]):
     def opened(self, peer: PeerId, direction: Direction, channel: Channel) -> None:
         """Record an accepted handshake. Does nothing if the connection already counts as open."""
         missing = self._missing[peer]
-        if (direction, channel) in missing:
-            missing.remove((direction, channel))
+        connection = (direction, channel)
+        if connection in missing:
+            missing.remove(connection)
             if not missing:
                 self._on_up(peer)
 

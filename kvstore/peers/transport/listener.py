@@ -112,7 +112,10 @@ class PeerListener:
         self._on_diverged = on_diverged
         self._heard_from = heard_from
         self._on_lost = on_lost
-        self._knows_members = self._accepts_cluster_calls = self._closing = False
+
+        self._knows_members = False
+        self._accepts_cluster_calls = False
+        self._closing = False
         self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
         self._open_snapshot = open_snapshot
@@ -159,6 +162,7 @@ class PeerListener:
         for stream in list(self._streams.values()):
             stream.reply.end(Code.ABORTED, _SHUTTING_DOWN)
         await self._listener.close()
+
         connections = list(self._connections)
         for connection in connections:
             connection.close()
@@ -202,11 +206,13 @@ class PeerListener:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         if (certificate := reply.connection.certificate) is not None:
             _deny_if(self._certificate_checker.check_join(certificate, request))
-        reply.respond(await self._handle_join(request, certificate))
+        response = await self._handle_join(request, certificate)
+        reply.respond(response)
 
     async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
         handshake = handshake_from_wire(request)
-        if (rejection := self._check_handshake(handshake, reply.connection.certificate)) is not None:
+        rejection = self._check_handshake(handshake, reply.connection.certificate)
+        if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
         reply.connection.account.exempt()
         await send_snapshot(self._open_snapshot, request, reply, peer=node_id_of(handshake.acceptor_id))
@@ -222,7 +228,8 @@ class PeerListener:
         # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
         # been replaced learns that it must exit, even if its certificate no longer matches the member.
         rejection = self._verify(handshake)
-        if certificate is not None and (rejection is None or rejection.diverged_slot is not None):
+        would_have_effect = rejection is None or rejection.diverged_slot is not None
+        if certificate is not None and would_have_effect:
             rejection = self._certificate_checker.check_handshake(certificate, handshake) or rejection
         if rejection is not None and rejection.diverged_slot is not None:
             self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
@@ -233,19 +240,23 @@ class PeerListener:
         if stream.handshake is None:
             self._on_first_frame(stream, frame)
             return
+
         self.bytes_received[stream.handshake.acceptor_id] += len(data)
         messages = decode_messages(frame)
         if frame.HasField("handshake"):
             handshake = handshake_from_wire(frame)
             _check_refresh(stream.handshake, handshake)
-            rejection = self._verify(handshake)
-            if rejection is not None and rejection.diverged_slot is not None:
-                self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
-                raise CallRejected(Code.FAILED_PRECONDITION, rejection.reason)
+            self._reject_if_diverged(handshake)
             stream.handshake = handshake
             self._on_handshake(handshake)
         if messages:
             self._on_messages(stream.handshake.acceptor_id, messages)
+
+    def _reject_if_diverged(self, handshake: Handshake) -> None:
+        rejection = self._verify(handshake)
+        if rejection is not None and rejection.diverged_slot is not None:
+            self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
+            raise CallRejected(Code.FAILED_PRECONDITION, rejection.reason)
 
     def _on_first_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
         handshake = handshake_from_wire(frame)
@@ -253,9 +264,9 @@ class PeerListener:
         if frame.messages:
             raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
         if not self._accepts_cluster_calls:
-            if self._knows_members and self._verify_member(handshake, reply.connection.certificate) is None:
-                self.early_callers[node_id_of(handshake.acceptor_id)] = handshake.address
+            self._note_early_caller(handshake, reply.connection.certificate)
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
+
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         response = pb.HandshakeReply(
             accepted=rejection is None,
@@ -264,19 +275,23 @@ class PeerListener:
             protocol_version=PROTOCOL_VERSION,
         )
         if rejection is not None:
-            fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
-            # A lower incarnation or log sequence may be a late handshake from a process that has ended, so it needs no
-            # warning. A live process whose log was rolled back warns of that itself.
-            may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
-            logger.log(logging.DEBUG if may_be_late else logging.WARNING, "rejected peer handshake", extra=fields)
+            _log_rejection(rejection, reply.connection, handshake.channel)
             response.MergeFrom(rejection_to_wire(rejection))
             reply.respond(response)
             return
+
         self._register(stream, handshake)
         reply.connection.account.exempt()  # an accepted peer is trusted
         reply.send_nowait(response.SerializeToString())
         reply.start_acknowledging(lambda: self._heard_from(handshake.acceptor_id, handshake.channel))
         self._on_handshake(handshake)
+
+    def _note_early_caller(self, handshake: Handshake, certificate: Certificate | None) -> None:
+        if not self._knows_members:
+            return
+        rejection = self._verify_member(handshake, certificate)
+        if rejection is None:
+            self.early_callers[node_id_of(handshake.acceptor_id)] = handshake.address
 
     def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:
         stream.handshake = handshake
@@ -297,6 +312,15 @@ class PeerListener:
         del self._streams[key]
         if handshake.channel is Channel.CONSENSUS and not self._closing:
             self._on_lost(handshake.acceptor_id)
+
+
+def _log_rejection(rejection: HandshakeRejection, connection: InboundConnection, channel: Channel) -> None:
+    # A lower incarnation or log sequence may be a late handshake from a process that has ended, so it needs no warning.
+    # A live process whose log was rolled back warns of that itself.
+    may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
+    level = logging.DEBUG if may_be_late else logging.WARNING
+    fields = {"address": str(connection), "channel": channel.value, "reason": rejection.reason}
+    logger.log(level, "rejected peer handshake", extra=fields)
 
 
 def _deny_if(problem: str | None) -> None:

@@ -55,24 +55,31 @@ def _check_promise(message: Promise) -> None:
         raise MalformedMessage(f"Promise page from slot {start} has next_page_start {end}")
     expected = int(start)
     for entry in message.accepted:
-        if entry.slot < expected or (end is not None and entry.slot >= end):
+        is_past_page = end is not None and entry.slot >= end
+        if entry.slot < expected or is_past_page:
             raise MalformedMessage(f"slot {entry.slot} is out of order in the page [{start}, {end})")
         expected = entry.slot + 1
 
 
 def _check_decided(message: Decided) -> None:
+    if not message.entries:
+        return
     for previous, entry in itertools.pairwise(message.entries):
         if entry.slot != previous.slot + 1:
             raise MalformedMessage(f"gap between decided slots {previous.slot} and {entry.slot}")
-    if message.entries and (last := message.entries[-1].slot) >= message.decided_end:
+    last = message.entries[-1].slot
+    if last >= message.decided_end:
         raise MalformedMessage(f"decided slot {last} is not below decided_end {message.decided_end}")
 
+
+_ACCEPTED_ENTRIES: Final = repeated(by_fields(AcceptedEntry, slot=VALUE_SLOT))
+_DECIDED_ENTRIES: Final = repeated(by_fields(DecidedEntry, slot=VALUE_SLOT))
 
 CODECS: Final[dict[type, Codec]] = {
     PreVote: by_fields(PreVote),
     PreVoteReply: by_fields(PreVoteReply, promised=BALLOT_OR_ZERO),
     Prepare: by_fields(Prepare),
-    Promise: by_fields(Promise, check=_check_promise, accepted=repeated(by_fields(AcceptedEntry, slot=VALUE_SLOT))),
+    Promise: by_fields(Promise, check=_check_promise, accepted=_ACCEPTED_ENTRIES),
     Accept: by_fields(Accept, slot=VALUE_SLOT),
     Accepted: by_fields(Accepted, check=_check_accepted),
     Nack: by_fields(Nack),
@@ -80,7 +87,7 @@ CODECS: Final[dict[type, Codec]] = {
     HeartbeatReply: by_fields(HeartbeatReply),
     Receiving: by_fields(Receiving),
     CatchUp: by_fields(CatchUp),
-    Decided: by_fields(Decided, check=_check_decided, entries=repeated(by_fields(DecidedEntry, slot=VALUE_SLOT))),
+    Decided: by_fields(Decided, check=_check_decided, entries=_DECIDED_ENTRIES),
     SnapshotOffer: by_fields(SnapshotOffer),
     Transfer: by_fields(Transfer),
 }

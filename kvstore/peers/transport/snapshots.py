@@ -105,14 +105,17 @@ async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> Non
         started_at = loop.time()
         try:
             async with asyncio.timeout(_CHUNK_TIMEOUT_S):
-                while (chunk := await call.read()) == pb.SnapshotChunk():  # a keepalive
+                chunk = await call.read()
+                while chunk == pb.SnapshotChunk():  # a keepalive
                     watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
+                    chunk = await call.read()
         except TimeoutError as error:
             raise SnapshotTransferError(f"no chunk received for {_CHUNK_TIMEOUT_S:g} s") from error
         if chunk is EOF:
             return
         if chunk is None:  # grpcio's result for a message that it cannot parse
             raise SnapshotTransferError("malformed snapshot chunk")
+
         chunk_s = max(chunk_s * 0.75, loop.time() - started_at)
         # Suspend the watchdog meanwhile, so that a slow local disk is not taken for a stalled connection.
         watchdog.record_progress(extra_timeout_s=inf)

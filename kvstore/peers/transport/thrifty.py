@@ -97,10 +97,12 @@ class ThriftySender:
         for envelope in messages:
             to = envelope.to
             message = envelope.message
-            has_accept |= type(message) is Accept
+            if type(message) is Accept:
+                has_accept = True
             if not self._delayed and type(message) not in (Accept, Heartbeat):
                 selected.append(envelope)
                 continue
+
             queue = self._delayed.pop(to, [])
             if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
                 queue.pop()  # the new heartbeat supersedes the delayed one
@@ -109,12 +111,14 @@ class ThriftySender:
                 self._delayed[to] = queue
                 self.deadline = min(self.deadline, now + DELAY_MAX_S)
                 continue
+
             selected += queue
             if type(message) is Accept:
                 self._last_accept_at[to] = now
                 self._sent_end[to] = (message.ballot, message.slot + 1)
             elif type(message) is Heartbeat:
                 self._last_heartbeat[to] = message
+
         if has_accept:
             self._with_clients.clear()
         if now >= self.deadline:
@@ -125,7 +129,9 @@ class ThriftySender:
         return selected
 
     def _owes_no_vote(self, follower: AcceptorId) -> bool:
-        return follower in self._sent_end and self._write_majority.has_answered(follower, self._sent_end[follower])
+        if follower not in self._sent_end:
+            return False
+        return self._write_majority.has_answered(follower, self._sent_end[follower])
 
     def _can_wait(self, to: AcceptorId, message: PeerMessage, stand_ins: Sequence[AcceptorId], now: float) -> bool:
         """Return whether the peer is outside the fastest majority and just got a similar message without delay.
@@ -133,7 +139,10 @@ class ThriftySender:
         The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.
         """
         if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
-            return to not in self._with_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
+            if to in self._with_clients:
+                return False
+            return now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
+
         if type(message) is Heartbeat and self._read_majority.excludes(to) and to in self._last_heartbeat:
             last = self._last_heartbeat[to]
             # A heartbeat announces that the slots below `decided_end` are decided.

@@ -126,6 +126,7 @@ class PeerTransport:
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
         self._message_filter = message_filter
         self._spawn = spawn
+
         self._cluster_id: bytes | None = None
         self._configuration = ClusterConfiguration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
@@ -133,6 +134,7 @@ class PeerTransport:
         self.peer_releases: dict[int, str] = {}  # the release in each peer's latest handshake, by acceptor id
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
+
         self._listener = PeerListener(
             acceptor_id=self._acceptor_id,
             incarnation=handshaker.incarnation,
@@ -166,12 +168,14 @@ class PeerTransport:
 
     def set_members(self, configuration: ClusterConfiguration) -> None:
         """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
-        previous, self._configuration = self._configuration, configuration
+        previous = self._configuration
+        self._configuration = configuration
         self._certificate_checker.set_members(configuration)
         self._listener.mark_members_known()
         for peer, address in previous.addresses.items():
             if configuration.addresses.get(peer) != address:
                 self._address_overrides.pop(node_id_of(peer), None)
+
         if self._cluster_id is None:
             return
         for peer in self._links.keys() - configuration.members:
@@ -196,7 +200,9 @@ class PeerTransport:
     @property
     def is_unreachable(self) -> bool:
         """Whether this node is connected to a peer, but no peer has ever connected to it."""
-        return not self._announced_addresses and any(links[Channel.CONSENSUS].is_up for links in self._links.values())
+        if self._announced_addresses:
+            return False
+        return any(links[Channel.CONSENSUS].is_up for links in self._links.values())
 
     @property
     def has_dialed_all_peers(self) -> bool:
@@ -208,34 +214,41 @@ class PeerTransport:
 
     def address_of(self, peer: AcceptorId) -> str:
         """Return the address at which a member is dialed."""
-        return self._links[peer][Channel.BULK].address if peer in self._links else self._addresses_of(peer)[0]
+        if peer in self._links:
+            return self._links[peer][Channel.BULK].address
+        return self._addresses_of(peer)[0]
 
     def send(self, envelopes: Iterable[Envelope[PeerMessage]]) -> None:
-        """Write messages to the sockets, as one frame for each, without blocking.
+        """Write messages to the sockets, in one frame per socket, without blocking.
 
-        What does not fit is sent as the sockets drain. A message may be lost, and is dropped if its peer is unknown.
+        A message that does not fit is sent once its socket drains. Messages may be lost, and are dropped if their peer
+        is unknown.
         """
         by_link: dict[PeerLink, list[bytes]] = {}
         message = None
         encoded = b""
         for envelope in envelopes:
             channels = self._links.get(envelope.to)
-            if channels is None or (self._message_filter and not self._allows(self._acceptor_id, envelope.to)):
+            if channels is None:
+                continue
+            if self._message_filter and not self._allows(self._acceptor_id, envelope.to):
                 continue
             if envelope.message is not message:  # a broadcast is encoded once
                 message = envelope.message
                 encoded = encode(envelope.message)
-            link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS]
-            by_link.setdefault(link, []).append(encoded)
+            channel = Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS
+            by_link.setdefault(channels[channel], []).append(encoded)
+
         for link, batch in by_link.items():
             link.send(batch)
 
     def on_applied(self) -> None:
-        """Compare timelines again if the applied slots have started a run, which is the only place where they can part.
+        """Compare timelines again if the applied slots have started a run. Timelines can diverge only there.
 
         Call this before any client sees those slots. Peers compare before they act on this node's next message.
         """
-        if (run := self._handshaker.last_run) is not self._compared_run:
+        run = self._handshaker.last_run
+        if run is not self._compared_run:
             self._compared_run = run
             for link in self.links:
                 link.refresh_handshake_now()
@@ -286,7 +299,8 @@ class PeerTransport:
 
     def _addresses_of(self, peer: AcceptorId) -> list[str]:
         configured = self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
-        return [self._announced_addresses.get(peer) or configured, configured]
+        announced = self._announced_addresses.get(peer)
+        return [announced or configured, configured]
 
     def _allows(self, sender: AcceptorId, receiver: AcceptorId) -> bool:
         return self._message_filter is None or self._message_filter(node_id_of(sender), node_id_of(receiver))
@@ -327,9 +341,10 @@ class PeerTransport:
         """
         if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
             # The timelines parted while the handshake was on its way, so the numbers that the peer has seen belong to
-            # another one. Resetting the log now would leave neither timeline with a quorum.
+            # another timeline. Resetting the log now would leave neither timeline with a quorum.
             self._handle_divergence(peer, slot)
             return
+
         logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._handler.on_configuration(rejection.configuration)
@@ -350,8 +365,8 @@ class PeerTransport:
     def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
         assert self._cluster_id is not None, "links are dialed only after joining"
         self._is_in_same_cluster[peer] = False
-        remaining = sum(self._is_in_same_cluster.get(voter, True) for voter in self._configuration.voters)
-        if remaining < self._configuration.quorum_size:
+        remaining = [voter for voter in self._configuration.voters if self._is_in_same_cluster.get(voter, True)]
+        if len(remaining) < self._configuration.quorum_size:
             self._handler.on_wrong_cluster(
                 f"data directory of another cluster: node {node_id_of(self._acceptor_id)} belongs to cluster "
                 f"{self._cluster_id.hex()}, node {node_id_of(peer)} at {self.address_of(peer)} to cluster "
@@ -369,11 +384,14 @@ class PeerTransport:
     def _on_handshake(self, handshake: Handshake) -> None:
         self._handshaker.record_accepted_handshake(handshake)
         self._handler.on_configuration(handshake.configuration)
-        self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
-        self._announced_addresses[handshake.acceptor_id] = handshake.address
-        self.peer_releases[handshake.acceptor_id] = handshake.release
-        self._is_in_same_cluster[handshake.acceptor_id] = True
-        self._link_state.opened(handshake.acceptor_id, Direction.INBOUND, handshake.channel)
-        for link in self._links.get(handshake.acceptor_id, {}).values():
-            link.set_addresses(self._addresses_of(handshake.acceptor_id))
+
+        peer = handshake.acceptor_id
+        self._address_overrides.pop(node_id_of(peer), None)
+        self._announced_addresses[peer] = handshake.address
+        self.peer_releases[peer] = handshake.release
+        self._is_in_same_cluster[peer] = True
+
+        self._link_state.opened(peer, Direction.INBOUND, handshake.channel)
+        for link in self._links.get(peer, {}).values():
+            link.set_addresses(self._addresses_of(peer))
             link.redial_now()

@@ -91,7 +91,6 @@ class Watchdog:
         return reason
 
     async def _wait_for_stall(self) -> str:
-        loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(KEEPALIVE_S)
             if self._probe_answered:
@@ -101,14 +100,21 @@ class Watchdog:
                 return f"no response for {IDLE_TIMEOUT_S} s"
             self._send_keepalive()
             if self._silent_s >= _PROBE_AFTER_S:
-                self._progressed = False
-                started_at = loop.time()
-                # `Hello` serves as a ping here. The reply is None if the call fails or exceeds `HELLO_TIMEOUT_S`.
-                probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
-                reply = await self._connector.call_hello(self.address, probe, timeout_s=HELLO_TIMEOUT_S)
-                if reply is not None:
-                    # If the probe was slow, so is the link, and TCP needs several round trips to repair a loss.
-                    await asyncio.sleep(_RECOVERY_PROBES * (loop.time() - started_at))
-                if not self._progressed:
-                    self._probe_answered = reply is not None
-                    self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)
+                await self._probe()
+
+    async def _probe(self) -> None:
+        """Ping the peer on a new connection, and record the result unless the watched connection responds meanwhile."""
+        loop = asyncio.get_running_loop()
+        self._progressed = False
+        started_at = loop.time()
+        request = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
+        reply = await self._connector.call_hello(self.address, request, timeout_s=HELLO_TIMEOUT_S)
+        is_answered = reply is not None
+
+        if is_answered:
+            # If the probe was slow, so is the link, and TCP needs several round trips to repair a loss.
+            probe_s = loop.time() - started_at
+            await asyncio.sleep(_RECOVERY_PROBES * probe_s)
+        if not self._progressed:
+            self._probe_answered = is_answered
+            self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from kvstore.net import is_wildcard, unix
@@ -17,6 +18,8 @@ from kvstore.server.settings import ConfigError
 from kvstore.system.threads import start_in_own_thread
 
 _LOOKUP_TIMEOUT_S: Final = 2.0
+_HOST_AND_PORT: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:.]+\]|[^:\s\[\],;=@/]+):(?P<port>\d{1,5})")
+_BARE_IPV6: Final = re.compile(r"[0-9a-fA-F]*(:[0-9a-fA-F.]*){3,}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,17 +32,20 @@ class Address:
     @classmethod
     def parse(cls, text: str, *, flag: str) -> "Address":
         """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
-        match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\],;=@/]+):(\d{1,5})", text.strip())
-        if not match or not 0 < int(match[2]) < 65536:
-            is_bare_ipv6 = re.fullmatch(r"[0-9a-fA-F]*(:[0-9a-fA-F.]*){3,}", text.strip())
-            hint = "; an IPv6 address needs brackets, as in [::1]:2380" if is_bare_ipv6 else ""
-            raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535{hint}")
-        return cls(match[1], int(match[2]))
+        match = _HOST_AND_PORT.fullmatch(text.strip())
+        if match and 0 < int(match["port"]) < 65536:
+            return cls(match["host"], int(match["port"]))
+
+        problem = f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535"
+        if _BARE_IPV6.fullmatch(text.strip()):
+            problem += "; an IPv6 address needs brackets, as in [::1]:2380"
+        raise ConfigError(problem)
 
     @classmethod
     def parse_listener(cls, text: str, *, flag: str) -> "Address":
         """Like `parse`, but also accept `unix://PATH`."""
-        if not (text := text.strip()).startswith(unix.SCHEME):
+        text = text.strip()
+        if not text.startswith(unix.SCHEME):
             return cls.parse(text, flag=flag)
         if text == unix.SCHEME:
             raise ConfigError(f"{flag}: {text!r} has no path; expected a value such as unix:///run/kv.sock")
@@ -69,13 +75,19 @@ DEFAULT_PEER = Address("127.0.0.1", 2380)
 def pairs_on_one_host(pairs: Iterable[tuple[Address, Address]]) -> list[tuple[Address, Address]]:
     """Return the pairs whose hosts are equal, or have an IP address in common according to `resolve_promptly`."""
     pairs = list(pairs)
-    found = resolve_promptly(address for one, other in pairs if one.host != other.host for address in (one, other))
-    return [(one, other) for one, other in pairs if one.host == other.host or found[one.host] & found[other.host]]
+    differently_named = [(one, other) for one, other in pairs if one.host != other.host]
+    found = resolve_promptly(chain.from_iterable(differently_named))
+
+    def share_host(one: Address, other: Address) -> bool:
+        return one.host == other.host or not found[one.host].isdisjoint(found[other.host])
+
+    return [(one, other) for one, other in pairs if share_host(one, other)]
 
 
 def resolve_promptly(addresses: Iterable[Address], timeout_s: float = _LOOKUP_TIMEOUT_S) -> dict[str, set[str]]:
-    """Return the IP addresses of each host. One whose lookup fails or hangs has none: it may be that of a lost peer."""
-    lookups = {host: start_in_own_thread(_resolve, host) for host in {address.host for address in addresses}}
+    """Return the IP addresses of each host. A lookup that fails or hangs, as for a lost peer, gives an empty set."""
+    hosts = {address.host for address in addresses}
+    lookups = {host: start_in_own_thread(_resolve, host) for host in hosts}
     done, _ = futures.wait(lookups.values(), timeout=timeout_s)
     return {host: lookup.result() if lookup in done else set() for host, lookup in lookups.items()}
 
@@ -85,16 +97,25 @@ def find_shared_addresses(
 ) -> list[Address]:
     """Return the sorted addresses of a name that may stand for several nodes, or else none. This resolves names.
 
-    Such a name has several addresses of one family, and `listeners` do not cover them all. IPv4 decides if it can,
-    because nodes bind and dial it first.
+    Such a name has several addresses of one family, and `listeners` do not cover them all. IPv4 is checked before
+    IPv6, because nodes bind and dial it first.
     """
     if name.host == "localhost":
         return []
     found = resolve_promptly([name, *listeners], timeout_s)
-    bound = {ips[0] for listener in listeners for ips in _by_family(found[listener.host]) if len(ips) == 1}
+
+    bound: set[str] = set()
+    for listener in listeners:
+        for ips in _by_family(found[listener.host]):
+            if len(ips) == 1:
+                bound.update(ips)
     has_wildcard = any(is_wildcard(listener.host) for listener in listeners)
+
+    def is_listened_on(ip: str) -> bool:
+        return ip in bound or (has_wildcard and is_on_this_machine(ip))
+
     for ips in _by_family(found[name.host]):
-        if all(ip in bound or (has_wildcard and is_on_this_machine(ip)) for ip in ips):
+        if all(map(is_listened_on, ips)):
             break
         if len(ips) > 1:
             return [Address(ip, name.port) for ip in ips]
@@ -103,9 +124,10 @@ def find_shared_addresses(
 
 def _by_family(ip_addresses: set[str]) -> list[list[str]]:
     """Return the sorted IPv4 addresses, if any, and then the IPv6 addresses, if any, in brackets."""
-    ips = list(map(ipaddress.ip_address, ip_addresses))
-    families = (sorted((ip for ip in ips if ip.version == version), key=int) for version in (4, 6))
-    return [[str(ip) if ip.version == 4 else f"[{ip}]" for ip in family] for family in families if family]
+    ips = sorted(map(ipaddress.ip_address, ip_addresses), key=int)
+    ipv4 = [str(ip) for ip in ips if ip.version == 4]
+    ipv6 = [f"[{ip}]" for ip in ips if ip.version == 6]
+    return [family for family in (ipv4, ipv6) if family]
 
 
 def is_on_this_machine(ip_address: str) -> bool:
@@ -137,17 +159,21 @@ def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Ad
     Raises:
         ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.
     """
+    if not text:
+        return {}
     is_listener = flag.startswith("--listen")
     parse = Address.parse_listener if is_listener else Address.parse
     addresses = {}
     is_https_by_socket: dict[tuple[str, int], bool] = {}
-    for url in map(str.strip, text.split(",") if text else ()):
+    for url in map(str.strip, text.split(",")):
         is_https = url.startswith("https://")
         if is_https and tls is None:
             raise ConfigError(f"{flag}: {url} needs TLS certificates for this node; see --cert-file in --help")
-        address = parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)
-        bound = ("" if is_wildcard(address.host) else address.host, address.port)
-        was_https = is_https_by_socket.setdefault(bound, is_https)
+        without_scheme = re.sub("^https?://", "", url).rstrip("/")
+        address = parse(without_scheme, flag=flag)
+
+        bound_host = "" if is_wildcard(address.host) else address.host
+        was_https = is_https_by_socket.setdefault((bound_host, address.port), is_https)
         if is_listener and was_https != is_https:
             raise ConfigError(f"{flag} lists {address} as both https:// and http://; give each scheme its own port")
         addresses[address] = is_https
@@ -161,7 +187,9 @@ def advertised_urls(urls: str, *, peer_host: str) -> str:
     """
     is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
     advertised = []
-    for url in filter(None, map(str.strip, urls.split(","))):
+    for url in map(str.strip, urls.split(",")):
+        if not url:
+            continue
         scheme, host, rest = re.findall(r"(\w+://)?(\[.*?\]|[^:]*)(.*)", url)[0]
         if scheme != unix.SCHEME and is_wildcard(host):
             host = default_host() if is_local else peer_host

@@ -60,6 +60,7 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
             await asyncio.sleep(_PROMOTION_POLL_S)
     finally:
         timer.cancel()
+
     command = await run_in_own_thread(_client_command, config)  # which looks for certificate files
     logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": command})
 
@@ -87,13 +88,18 @@ def _client_command(config: ServerConfig) -> str:
     if tls is None or address.is_unix or address in config.plaintext_addresses:
         endpoint = f"127.0.0.1:{address.port}" if is_wildcard(address.host) else str(address)
         return shlex.join(["kv-client", "--endpoints", endpoint, "status"])
+
     # The certificate is valid for the advertised name, which need not be the one that the node listens on.
-    endpoint = "https://" + config.advertise_client.split(",")[0].rpartition("://")[2]
+    first_url = config.advertise_client.split(",")[0]
+    _scheme, _, host_and_port = first_url.rpartition("://")
+    endpoint = f"https://{host_and_port}"
     options = ["--cacert", str(tls.trusted_ca_file or "CA_FILE")]
     if tls.trusted_ca_file and tls.require_certificate:
         root = CertsDirectory(tls.trusted_ca_file.parent).client("root")
-        cert, key = (str(root.cert), str(root.key)) if root.key.exists() else ("CERT_FILE", "KEY_FILE")
-        options += ["--cert", cert, "--key", key]
+        if root.key.exists():
+            options += ["--cert", str(root.cert), "--key", str(root.key)]
+        else:
+            options += ["--cert", "CERT_FILE", "--key", "KEY_FILE"]
     return shlex.join(["kv-client", "--endpoints", endpoint, *options, "status"])
 
 
@@ -102,7 +108,8 @@ def _advise_on_moved_members(config: ServerConfig, configuration: ClusterConfigu
     stored = {node_id_of(member): address for member, address in configuration.addresses.items()}
     given = {node_id: str(address) for node_id, address in (config.peers | config.peer_addresses).items()}
     addresses = {node_id: given.get(node_id, address) for node_id, address in stored.items()}
-    if all(addresses[node_id] == stored[node_id] for node_id in stored if node_id != config.node_id):
+    others = stored.keys() - {config.node_id}
+    if all(addresses[node_id] == stored[node_id] for node_id in others):
         return "if they have moved, restart each node with all new addresses in --peer-addresses ID=HOST:PORT,…"
     return f"if they have moved, restart each node with --peer-addresses {format_peers(addresses)}"
 
@@ -139,16 +146,22 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if this node is the only member
     # and nodes that join later could not dial it: it has a wildcard host, or it started on the default address.
     addresses = list(node.configuration().addresses.values())
-    should_update = config.node_id in config.peer_addresses or (
-        len(addresses) == 1 and (is_wildcard_host or addresses == [str(DEFAULT_PEER)])
-    )
-    while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
+    is_alone_and_unreachable = len(addresses) == 1 and (is_wildcard_host or addresses == [str(DEFAULT_PEER)])
+    should_update = config.node_id in config.peer_addresses or is_alone_and_unreachable
+
+    while True:
+        listed = node.configuration().addresses.get(acceptor_id, address)
+        if listed == address:
+            return
         if not should_update:
-            if config.peer_listeners and not is_wildcard_host and listed not in map(str, config.peer_listeners):
+            may_listen_there = is_wildcard_host or listed in map(str, config.peer_listeners)
+            if config.peer_listeners and not may_listen_there:
                 _warn_of_other_address(config, node.configuration(), listed)
             return
+
         with contextlib.suppress(ApiError):
-            refusal = (await node.change_members(UpdateMember(config.node_id, address))).refusal
+            outcome = await node.change_members(UpdateMember(config.node_id, address))
+            refusal = outcome.refusal
             if refusal is None:
                 logger.info("updated this node's peer address", extra={"address": address, "previous": listed})
                 return

@@ -62,6 +62,9 @@ async def _fail_without_files(
     """Fail once another program has deleted a file that the node needs. The log also checks at each write."""
     # The users of an embedded node restart it, and it then binds its socket again.
     sockets = [Path(embedded_socket.host.removeprefix(unix.SCHEME))] if embedded_socket else []
-    while (missing := directory.find_missing(directory.state, *sockets)) is None:  # noqa: ASYNC110 - no portable event
+    while True:  # polls, because there is no portable event for a deletion
+        missing = directory.find_missing(directory.state, *sockets)
+        if missing is not None:
+            fail(DirectoryUnusable(missing, reason="it has been deleted or moved"))
+            return
         await asyncio.sleep(_FILE_CHECK_S)
-    fail(DirectoryUnusable(missing, reason="it has been deleted or moved"))

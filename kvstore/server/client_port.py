@@ -50,12 +50,14 @@ async def open_client_port(
         process=process_memory(lambda: store.key_index.memory_bytes) if owns_process else None,
         is_applying=lambda: store.phase is Phase.IN_SLOT,
     )
+
     server_metrics = ServerMetrics(config, store.timers, storage.disk_space)
     no_node_metrics = NoNodeMetrics(NodeState.STARTING)
     request_metrics = RequestMetrics(store.timers, slow_s=config.slow_request_s)
     metrics = CollectorRegistry()
     for collector in (ProcessCollector(registry=None), tls, CallerMetrics(scheduler), server_metrics, no_node_metrics):
         metrics.register(collector)
+
     frontend = Frontend(
         {},
         metrics=metrics,
@@ -67,6 +69,7 @@ async def open_client_port(
     )
     port = ClientPort(frontend, metrics, request_metrics, no_node_metrics)
     port.show_start_step(STARTING)
+
     async with supervisor.running({"event loop lag": server_metrics.sample_loop_lag()}):
         try:
             await bind_client_ports(frontend, config, tls)

@@ -49,7 +49,8 @@ def parse_duration(text: str, *, flag: str) -> float:
     if text == "0":
         return 0.0
     parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s|us|ns)", text)
-    if not parts or "".join(number + unit for number, unit in parts) != text:
+    matched = "".join(number + unit for number, unit in parts)
+    if not parts or matched != text:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
     return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
 
@@ -62,6 +63,7 @@ def load_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"--config {path}: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"--config {path}: not TOML: {error}") from error
+
     peers = settings.get("peers")
     if isinstance(peers, Mapping):
         settings["peers"] = ",".join(f"{node_id}={address}" for node_id, address in peers.items())
@@ -77,7 +79,8 @@ def _parse_threshold(text: str, *, flag: str) -> float:
 
 
 def _parse_progress_interval(text: str, *, flag: str) -> float:
-    if (interval_s := parse_duration(text, flag=flag)) < 0.1:
+    interval_s = parse_duration(text, flag=flag)
+    if interval_s < 0.1:
         raise ConfigError(f"{flag} ({text}) must be at least 100ms")
     return interval_s
 
@@ -85,7 +88,8 @@ def _parse_progress_interval(text: str, *, flag: str) -> float:
 def _check_audit_log(path: Path, *, flag: str) -> Path:
     try:
         if path != Path("-"):
-            os.close(open_unplanted(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK))
+            descriptor = open_unplanted(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK)
+            os.close(descriptor)
     except OSError as error:
         is_pipe_without_reader = error.errno == errno.ENXIO and path.is_fifo()
         if not is_pipe_without_reader:
@@ -197,9 +201,9 @@ class ServerConfig:
     )
     auto_compaction: HistoryRetention = setting(
         None,
-        RETENTION_HELP
-        + f" By default, more is kept while all of it fits in {_QUIET_HISTORY_MIB} MiB, and less when a quota "
-        "runs out." + "  [default: {periodic}, or {revision} revisions]".format_map(_DEFAULT_RETENTION_BY_MODE),
+        f"{RETENTION_HELP} By default, more is kept while all of it fits in {_QUIET_HISTORY_MIB} MiB, and less when a "
+        "quota runs out.  "
+        f"[default: {_DEFAULT_RETENTION_BY_MODE['periodic']}, or {_DEFAULT_RETENTION_BY_MODE['revision']} revisions]",
         name="auto_compaction_retention",
         metavar="DURATION|N",
     )
@@ -351,11 +355,13 @@ class ServerConfig:
     def trusted_hosts(self) -> set[str]:
         """The advertised and whitelisted host names, under which browsers may call the API without TLS."""
         urls = f"{self.advertise_client},{self.host_whitelist}".lower().split(",")
-        return {re.sub(r"^\w+://|(:\d+)?/?$", "", url.strip()) for url in urls} - {""}
+        scheme_or_port = r"^\w+://|(:\d+)?/?$"
+        hosts = {re.sub(scheme_or_port, "", url.strip()) for url in urls}
+        return hosts - {""}
 
     @property
     def finalizes_upgrades(self) -> bool:
-        """Whether the node is embedded, and so has no operator to wait for, and was not told to wait anyway."""
+        """Whether to raise the cluster version without a request. An embedded node has no operator to make one."""
         return self.embedded_socket is not None and not self.hold_cluster_version
 
     def find_local_client_port(self) -> int:
@@ -363,14 +369,19 @@ class ServerConfig:
         if self.listen_peer is None or self.client_tls is not None:
             return 0
         peer = DEFAULT_PEER if is_wildcard(self.listen_peer.host) else self.listen_peer
-        ports = (client for client in self.client_listeners if not client.is_unix)
-        return next((client.port for client in ports if is_wildcard(client.host) or client.shares_host_with(peer)), 0)
+        for client in self.client_listeners:
+            if client.is_unix:
+                continue
+            if is_wildcard(client.host) or client.shares_host_with(peer):
+                return client.port
+        return 0
 
     def exposed_plaintext_addresses(self) -> list[Address]:
         """Return the client and peer addresses that other machines can reach without TLS."""
         clients = self.client_listeners
         plaintext = [address for address in clients if self.client_tls is None or address in self.plaintext_addresses]
-        plaintext += self.peer_listeners if self.peer_tls is None or self.peer_tls.accepts_plaintext else ()
+        if self.peer_tls is None or self.peer_tls.accepts_plaintext:
+            plaintext += self.peer_listeners
         return [address for address in plaintext if not address.is_loopback]
 
     @classmethod
@@ -406,19 +417,23 @@ def _check_membership_flags(given: SimpleNamespace) -> None:
     """Raise `ConfigError` if the flags that say how the node becomes a member contradict each other."""
     has_peers = given.peers is not None
     has_join = given.join is not None
-    if has_join and not 0 < (given.node_id or 0) <= NODE_ID_MAX:
+    has_valid_id = given.node_id is not None and 0 < given.node_id <= NODE_ID_MAX
+    joins_explicitly = has_join or given.replace
+    may_replace = given.auto_join or given.replace
+
+    if has_join and not has_valid_id:
         raise ConfigError(f"--join needs an --id from 1 to {NODE_ID_MAX}")
     if given.replace and not (has_join or has_peers):
         raise ConfigError("--replace needs --join, with client endpoints of the running cluster")
-    if given.learner and not (has_join or given.replace):
+    if given.learner and not joins_explicitly:
         raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
-    if given.auto_join and (not has_peers or has_join or given.replace):
+    if given.auto_join and (not has_peers or joins_explicitly):
         raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
-    if (given.auto_join or given.replace) and not os.path.isabs(given.data_dir or ""):
+    if may_replace and not os.path.isabs(given.data_dir or ""):
+        flag = "--auto-join" if given.auto_join else "--replace"
         raise ConfigError(  # without a remedy, because the working directory may already be the wrong one
-            f"{'--auto-join' if given.auto_join else '--replace'} needs --data-dir with an absolute path. Otherwise a "
-            "node that is started from another folder would find no data and replace itself, which retires its real "
-            "directory for good"
+            f"{flag} needs --data-dir with an absolute path. Otherwise a node that is started from another folder "
+            "would find no data and replace itself, which retires its real directory for good"
         )
 
 
@@ -429,15 +444,19 @@ def _resolve_addresses(given: SimpleNamespace) -> None:
     given.node_id = NodeId(1 if given_id is None else given_id)
     given.data_dir = Path(given.data_dir or f"kv-data/{given.node_id}")
     has_peers = given.peers is not None
-    given.may_bootstrap = given.join is None and not given.replace and (has_peers or given.node_id == 1)
+    joins_explicitly = given.join is not None or given.replace
+    given.may_bootstrap = not joins_explicitly and (has_peers or given.node_id == 1)
 
     _resolve_peer_addresses(given, given_id)
     has_all_peers = has_peers and given.peer_addresses.keys() <= given.peers.keys()
     given.needs_data = given.may_bootstrap and not has_all_peers and not is_alone
+
     clients = _resolve_client_listeners(given, has_id=given_id is not None, is_alone=is_alone)
     given.listen_client = clients[0]
     given.extra_listen_client = tuple(clients[1:])
-    if is_alone and (given.embedded_socket or all(client.is_unix for client in clients)):
+
+    has_only_sockets = all(client.is_unix for client in clients)
+    if is_alone and (given.embedded_socket or has_only_sockets):
         given.listen_peer = None
         _check_has_no_peers(given.data_dir)
     if given.listen_peer in clients:
@@ -529,9 +548,11 @@ def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
     peer_host = (given.peers | given.peer_addresses)[given.node_id].host
     urls = given.advertise_client or default_urls or str(given.listen_client)
     given.advertise_client = advertised_urls(urls, peer_host=peer_host)
+
     if given.join == "":
         raise ConfigError("--join is empty; expected client endpoints of a running cluster, as HOST:PORT")
     given.join = tuple(parse_client_urls(given.join or "", flag="--join", tls=tls))
+
     metrics = parse_client_urls(given.listen_metrics or "", flag="--listen-metrics-urls", tls=tls)
     given.listen_metrics = tuple(metrics)
     given.plaintext_addresses = frozenset(address for address, is_https in metrics.items() if not is_https)
@@ -557,6 +578,9 @@ def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
         if not retention.isdecimal():
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
         return HistoryRetention(revisions=int(retention) or None)
+
     if retention.isdecimal():
-        return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
-    return HistoryRetention(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)
+        seconds = int(retention) * _SECONDS_PER_UNIT["h"]
+    else:
+        seconds = parse_duration(retention, flag="--auto-compaction-retention")
+    return HistoryRetention(seconds=seconds or None)

@@ -1,4 +1,4 @@
-"""Acts on `kvstore.acceptor_log.space`: reports low space while the node runs, and waits while it cannot."""
+"""Acts on `kvstore.acceptor_log.space`: reports low space while the node runs, and waits for room to start."""
 
 import asyncio
 import logging
@@ -31,9 +31,11 @@ async def report_low_space(space: DiskSpace, node: Node) -> None:
 
 async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -> None:
     """Wait until the node has room to open its databases. Meanwhile, the probes and the console give the reason."""
-    if (reason := space.reason_not_to_start(monotonic_clock())) is None:
+    reason = space.reason_not_to_start(monotonic_clock())
+    if reason is None:
         return
     logger.warning("stepped aside; waiting for free disk space", extra={"reason": reason, "path": config.data_dir})
+
     metrics = CollectorRegistry()
     metrics.register(ServerMetrics(config, StageTimers(), space))
     metrics.register(NoNodeMetrics(NodeState.STEPPED_ASIDE))

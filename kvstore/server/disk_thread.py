@@ -28,8 +28,8 @@ class DiskThread:
         assert not self._is_busy, "the previous job has not ended"
         self._is_busy = True
         self._jobs.put((job, on_done))
-        # Hand over the GIL until the job waits for the disk. Otherwise it would begin only when the loop next waits,
-        # which costs a lone put 4 % on a disk that takes 2 ms.
+        # Hand over the GIL until the job waits for the disk. Otherwise the job would begin only when the loop next
+        # waits, which costs a lone put 4 % on a disk that takes 2 ms.
         self._begun.get()
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ from kvstore.api.frontend import Frontend, ServingState
 from kvstore.net.ports import check_bind
 from kvstore.net.resolver import resolve_listener
 from kvstore.paxos.types import NodeId
-from kvstore.server.config import ConfigError, ServerConfig
+from kvstore.server.config import Address, ConfigError, ServerConfig
 from kvstore.server.peer_list import standard_client_ports
 from kvstore.server.settings import Remedy
 from kvstore.server.tls import NodeTls
@@ -28,40 +28,56 @@ def _check_ports(config: ServerConfig) -> None:
     listeners = {"--listen-client": config.client_listeners, config.listen_peer_flag: config.peer_listeners}
     for flag, addresses in listeners.items():
         for address in addresses:
-            if address.is_unix:
-                continue
-            problem = check_bind(str(address))
-            if problem:
-                remedies = _find_other_client_port(config) if config.client_listeners == (address,) else ()
-                if flag == "--peers":
-                    problem += (
-                        f". That is the entry of node {config.node_id}. A list without ids is numbered by position, "
-                        "so all nodes need it in the same order"
-                    )
-                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}", *remedies)
+            if not address.is_unix:
+                _check_port(config, address, flag=flag)
     if exposed := config.exposed_plaintext_addresses():
         logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
 
 
+def _check_port(config: ServerConfig, address: Address, *, flag: str) -> None:
+    problem = check_bind(str(address))
+    if not problem:
+        return
+    is_only_client_port = config.client_listeners == (address,)
+    remedies = _find_other_client_port(config) if is_only_client_port else ()
+    if flag == "--peers":
+        problem += (
+            f". That is the entry of node {config.node_id}. A list without ids is numbered by position, "
+            "so all nodes need it in the same order"
+        )
+    raise ConfigError(f"{flag}: cannot listen on {address}; {problem}", *remedies)
+
+
 def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
-    """Propose a free client port, unless the cause is the host, or that this node is running already."""
+    """Propose a free client port, if another port would help."""
     host = config.listen_client.host
-    if config.name or check_bind(f"{host}:0") or any(check_bind(str(address)) for address in config.peer_listeners):
+    if config.name:  # `kvstore-etcd` has no --listen-client
         return ()
+    if check_bind(f"{host}:0"):  # no port of this host can be bound
+        return ()
+    if any(check_bind(str(address)) for address in config.peer_listeners):  # this node is probably running already
+        return ()
+
     # Skip as many ports as there are nodes, because those that have yet to start will want theirs.
     ports = standard_client_ports(config.peers.values(), NodeId(config.node_id + len(config.peers)))
-    free = next((f"{host}:{port}" for port in ports if not check_bind(f"{host}:{port}")), None)
-    return (Remedy("To serve clients on another port", {"listen_client": free}),) if free else ()
+    for port in ports:
+        candidate = f"{host}:{port}"
+        problem = check_bind(candidate)
+        if not problem:
+            return (Remedy("To serve clients on another port", {"listen_client": candidate}),)
+    return ()
 
 
 async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeTls) -> None:
     """Bind the ports for clients and for metrics, or raise `ConfigError`."""
     with reporting_bind_errors("--listen-client"):
         for address in config.client_listeners:
-            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address))
+            resolved = await resolve_listener(str(address))
+            frontend.listen(resolved, tls=tls.credentials_for(address))
     with reporting_bind_errors("--listen-metrics-urls"):
         for address in config.listen_metrics:
-            frontend.listen(await resolve_listener(str(address)), tls=tls.credentials_for(address), probes_only=True)
+            resolved = await resolve_listener(str(address))
+            frontend.listen(resolved, tls=tls.credentials_for(address), probes_only=True)
 
 
 @contextlib.asynccontextmanager

@@ -79,16 +79,21 @@ class RateLimit(logging.Filter):
         """Return whether to print `record`."""
         if not logging.DEBUG < record.levelno < logging.CRITICAL:
             return True
+
         now = self._clock()
-        bucket = self._buckets.setdefault((record.pathname, record.lineno), _Bucket(self._burst, now))
-        bucket.tokens = min(self._burst, bucket.tokens + (now - bucket.updated_at) / self._interval_s)
+        call_site = (record.pathname, record.lineno)
+        bucket = self._buckets.setdefault(call_site, _Bucket(self._burst, now))
+        new_tokens = (now - bucket.updated_at) / self._interval_s
+        bucket.tokens = min(self._burst, bucket.tokens + new_tokens)
         bucket.updated_at = now
+
         if bucket.tokens < 1:
             bucket.suppressed += 1
             return False
         bucket.tokens -= 1
         if bucket.suppressed:
-            record.suppressed, bucket.suppressed = bucket.suppressed, 0
+            record.suppressed = bucket.suppressed
+            bucket.suppressed = 0
         return True
 
 
@@ -103,13 +108,18 @@ class _Formatter(logging.Formatter):
         fields = {key: _scalar(value) for key, value in vars(record).items() if key not in _RECORD_ATTRIBUTES}
         fields |= {"node": self._node_id, "logger": record.name}
         traceback = self.formatException(record.exc_info) if record.exc_info else ""
+
         if self._log_format == "json":
             common = {"time": timestamp, "level": record.levelname.lower(), "message": record.getMessage()}
-            return json.dumps(common | fields | ({"exception": traceback} if traceback else {}))
+            if traceback:
+                fields["exception"] = traceback
+            return json.dumps(common | fields)
+
         pairs = " ".join(f"{key}={_quote(value)}" for key, value in fields.items())
         line = f"{timestamp} {record.levelname:<7} {_escape(record.getMessage())} {pairs}"
         # Traceback lines are indented, so that none can be mistaken for the start of a new record.
-        return "\n    ".join((line, *map(_escape, traceback.splitlines())))
+        traceback_lines = map(_escape, traceback.splitlines())
+        return "\n    ".join([line, *traceback_lines])
 
 
 def _scalar(value: object) -> str | float | None:
@@ -135,4 +145,10 @@ def _quote(value: str | float | None) -> str:
 
 def _escape(text: str) -> str:
     """Escape control characters, with which a client could otherwise forge log lines."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+    if text.isprintable():
+        return text
+    return "".join(map(_escape_character, text))
+
+
+def _escape_character(character: str) -> str:
+    return character if character.isprintable() else repr(character).strip("'")

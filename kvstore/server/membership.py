@@ -1,4 +1,4 @@
-"""Makes a starting node a member of its cluster, and opens its peer port. `startup` has the calls that this takes."""
+"""Makes a starting node a member of its cluster, and opens its peer port. `startup` makes the network calls."""
 
 import asyncio
 import secrets
@@ -41,7 +41,7 @@ class JoinedCluster(NamedTuple):
         is_new: Whether the node has founded or joined the cluster in this start.
         transport: Listens, but only tells callers who this node is until it is connected.
         startup: Fetches the state from the other members, if the node needs that.
-        start_id: Tells the peers this start of the node from all others.
+        start_id: A random number by which peers tell this start of the node from all others.
         clock: The cluster's time, as this node's clock and the peers' handshakes tell it.
     """
 
@@ -111,9 +111,11 @@ async def join_cluster(
             scheduler=port.frontend.scheduler,
         )
         resources.push_async_callback(lambda: transport.close(supervisor.grace_s(_PEER_GRACE_S)))
+
         with reporting_bind_errors(config.listen_peer_flag):
             await transport.listen()
-        cluster = cluster or await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
+        if cluster is None:
+            cluster = await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
         yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
 
 
@@ -125,7 +127,8 @@ async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: 
     """
     check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
     try:
-        await asyncio.wait([check], timeout=STRAGGLER_WAIT_S if len(cluster.configuration.members) > 1 else None)
+        has_peers = len(cluster.configuration.members) > 1
+        await asyncio.wait([check], timeout=STRAGGLER_WAIT_S if has_peers else None)
         if check.done():
             check.result()
         else:
@@ -158,11 +161,16 @@ def _create_clock(config: ServerConfig) -> ClusterClock:
 
 def _has_name_allowlist(config: ServerConfig) -> bool:
     """Return whether a peer's certificate must have one of the configured common names or host names."""
-    return bool(config.peer_tls and (config.peer_tls.allowed_cns or config.peer_tls.allowed_hostnames))
+    tls = config.peer_tls
+    if tls is None:
+        return False
+    return bool(tls.allowed_cns or tls.allowed_hostnames)
 
 
 def _is_unprivileged_user(config: ServerConfig, store: StoreReader, common_name: str) -> bool:
     """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
     tls = config.client_tls
+    if tls is None or not tls.identifies_users or not store.auth.is_enabled:
+        return False
     user = store.auth.users.get(common_name)
-    return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)
+    return user is not None and ROOT not in user.roles

@@ -45,7 +45,8 @@ def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
     start = time.thread_time()
     gc.collect()
     _trim_heap()
-    interval_s = max(_RELEASE_INTERVAL_MIN_S, (time.thread_time() - start) / _RELEASE_CPU_SHARE_MAX)
+    cpu_s = time.thread_time() - start
+    interval_s = max(_RELEASE_INTERVAL_MIN_S, cpu_s / _RELEASE_CPU_SHARE_MAX)
     loop.call_later(interval_s, _release_memory, loop)
 
 
@@ -67,9 +68,11 @@ def process_memory(excluded_bytes: Callable[[], int]) -> ProcessMemory | None:
 
     def trim_heap_now_and_then() -> None:
         nonlocal next_trim_at
-        if (started_at := time.perf_counter()) >= next_trim_at:
+        started_at = time.perf_counter()
+        if started_at >= next_trim_at:
             _trim_heap()
-            next_trim_at = started_at + (time.perf_counter() - started_at) / _TRIM_TIME_SHARE_MAX
+            duration_s = time.perf_counter() - started_at
+            next_trim_at = started_at + duration_s / _TRIM_TIME_SHARE_MAX
 
     return ProcessMemory(resident_bytes, trim_heap_now_and_then)
 

@@ -77,6 +77,7 @@ class ServerMetrics(Collector):
         yield _gauge_by("server_id", "etcd_server_id", "Member id, in hexadecimal.", {f"{config.node_id:x}": 1})
         yield _gauge_by("server_version", "etcd_server_version", "Version of the etcd API.", {ETCD_API_VERSION: 1})
         yield _gauge_by("release", "kvstore_build_info", "Release of kvstore.", {RELEASE: 1})
+
         settings = GaugeMetricFamily(
             "kvstore_setting_info", "A setting that should be equal on all nodes.", labels=["flag", "value"]
         )
@@ -94,6 +95,7 @@ class ServerMetrics(Collector):
             ),
             ("kvstore_disk_free_min_bytes", "Free space below which the node steps aside.", config.disk_free_min_bytes),
         )
+
         for name, description, histogram in (
             ("etcd_disk_wal_fsync_duration_seconds", "Time to sync the log.", timers.log_sync),
             ("etcd_disk_backend_commit_duration_seconds", "Time to commit the state database.", timers.state_commit),
@@ -141,22 +143,21 @@ class NodeMetrics(Collector):
         replica = self._node.replica
         status = replica.status()
         log = self._log.stats()
+        hash_prefix = int.from_bytes(node.store.state_hash[:4], "big")
+
         yield from _state_metrics(self._state(), node)
         yield from _gauges(
             # Despite their names, these two are gauges in etcd too.
             ("etcd_server_proposals_committed_total", "Log entries known to be committed.", status.decided_end),
             ("etcd_server_proposals_applied_total", "Log entries applied.", node.store.applied_end),
-            (
-                "kvstore_state_hash",
-                "First 32 bits of the state hash.",
-                int.from_bytes(node.store.state_hash[:4], "big"),
-            ),
+            ("kvstore_state_hash", "First 32 bits of the state hash.", hash_prefix),
             ("etcd_server_proposals_pending", "Writes waiting for their result.", replica.writes.pending_count),
             ("kvstore_cluster_voters", "Voting members of the cluster.", len(node.configuration().voters)),
             ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),
             ("kvstore_log_records", "Records in the log.", log.records),
             ("kvstore_log_size_bytes", "Size of the log.", log.bytes_on_disk),
         )
+
         for name, description, value in (
             ("etcd_server_leader_changes_seen", "Elections whose winner this node has seen.", node.leader_changes),
             ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
@@ -165,6 +166,7 @@ class NodeMetrics(Collector):
             ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", node.dropped_messages),
         ):
             yield CounterMetricFamily(name, description, value)
+
         yield from _replication_metrics(replica)
         yield from _network_metrics(self._transport)
         if node.corruption is None:
@@ -172,7 +174,10 @@ class NodeMetrics(Collector):
 
 
 def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
-    has_leader = is_leader = is_learner = is_voting = False
+    has_leader = False
+    is_leader = False
+    is_learner = False
+    is_voting = False
     if node is not None:
         status = node.status()
         has_leader = status.leader is not None
@@ -180,10 +185,12 @@ def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
         is_learner = status.is_learner
         # A backlogged replica has so many decided slots left to apply that it accepts no further proposals.
         is_voting = has_leader and not is_learner and not node.replica.is_backlogged
+
     states = {each.value: each is state for each in NodeState}
     yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
+
     active = () if node is None else node.health.impairments
-    impairments = {each.name.lower(): each in active for each in Impairment if each}
+    impairments = {each.name.lower(): each in active for each in Impairment if each is not Impairment.NONE}
     yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
     yield from _gauges(
         ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
@@ -194,15 +201,11 @@ def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
 
 
 def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
-    """Return, by flag, the settings with which behaviour would otherwise depend on who leads or which node is asked."""
+    """Return, by flag, the settings that should be equal on all nodes, so that all of them behave alike."""
     history = config.auto_compaction
     retention = f"{history.seconds:.12g}s" if history.seconds else str(history.revisions or 0)
-    tls = config.peer_tls
-    tls_mode = "off"
-    if tls is not None:
-        tls_mode = "allow" if tls.dials_plaintext else "prefer" if tls.accepts_plaintext else "require"
     return {
-        "--peer-tls-mode": tls_mode,
+        "--peer-tls-mode": _peer_tls_mode(config),
         "--heartbeat-ms": config.heartbeat_ms,
         "--election-timeout-ms": config.election_timeout_ms,
         "--log-retention-slots": config.log_retention_slots,
@@ -217,6 +220,17 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
         "--watch-progress-interval": f"{config.watch_progress_interval_s:.12g}s",
         "--auth-token-ttl": config.auth_token_ttl_s,
     }
+
+
+def _peer_tls_mode(config: ServerConfig) -> str:
+    tls = config.peer_tls
+    if tls is None:
+        return "off"
+    if tls.dials_plaintext:
+        return "allow"
+    if tls.accepts_plaintext:
+        return "prefer"
+    return "require"
 
 
 def _store_metrics(store: StoreReader, quota: Quota) -> Iterator[Metric]:
@@ -236,6 +250,7 @@ def _store_metrics(store: StoreReader, quota: Quota) -> Iterator[Metric]:
     yield CounterMetricFamily(
         "kvstore_corruption_alarms", "CORRUPT alarms applied.", store.alarms.corrupt_activation_count
     )
+
     active = {member.alarm for member in store.alarms.all()}
     alarms = {AlarmType.Name(alarm): alarm in active for alarm in (NOSPACE, CORRUPT)}
     yield _gauge_by("alarm", "kvstore_alarm_active", "1 while any member has this alarm.", alarms)
@@ -247,21 +262,29 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
         return
     now = monotonic_clock()
     status = replica.status()
+
     lags = {}
     ages = {}
     for member in replica.membership.configuration.members:
-        if member != status.acceptor_id:
-            # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.
-            peer = str(node_id_of(member))
-            report = progress.reports.get(member)
-            ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
-            if report is not None:
-                # `lag_slots` is the lag when the reply arrived. Slots decided since then count as lag only if the
-                # peer has stopped answering; a healthy peer has merely had no chance to report them yet.
-                is_silent = progress.is_silent(member, now)
-                lags[peer] = max(0, status.decided_end - report.decided_end if is_silent else report.lag_slots)
+        if member == status.acceptor_id:
+            continue
+        # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.
+        peer = str(node_id_of(member))
+        report = progress.reports.get(member)
+        if report is None:
+            ages[peer] = now - progress.leader_since
+            continue
+        ages[peer] = now - report.sent_at
+
+        # `lag_slots` is the lag when the reply arrived. Slots decided since then count as lag only if the peer has
+        # stopped answering; a healthy peer has merely had no chance to report them yet.
+        lag_slots = report.lag_slots
+        if progress.is_silent(member, now):
+            lag_slots = status.decided_end - report.decided_end
+        lags[peer] = max(0, lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
     yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", ages)
+
     working = {member for member, verdict in live_verdicts(progress, now).items() if verdict.votes}
     # During a membership change, both the old and the new voters need a quorum.
     configurations = [entry.configuration for entry in replica.configurations()]
@@ -282,6 +305,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
         if link.channel is Channel.CONSENSUS:  # each peer also has a link for bulk data, but must be counted once
             received[peer] += transport.bytes_received(link.peer)
             round_trips[peer] = link.round_trips
+
     for name, description, label, values in (
         ("etcd_network_peer_sent_bytes", "Bytes sent to a peer, without snapshots.", "To", sent),
         ("etcd_network_peer_received_bytes", "Bytes received from a peer, without snapshots.", "From", received),
@@ -291,6 +315,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
         for peer, value in values.items():
             counter.add_metric([peer], value)
         yield counter
+
     family = HistogramMetricFamily("etcd_network_peer_round_trip_time_seconds", "Ping time to a peer.", labels=["To"])
     for peer, histogram in round_trips.items():
         family.add_metric([peer], histogram.buckets(), histogram.sum_s)

@@ -130,6 +130,7 @@ class Node(ClientRequests):
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
         self._acceptor_id = log.acceptor_id
+
         self.snapshots = SnapshotSender(
             replica,
             name=f"{log.acceptor_id}/{log.identity.incarnation}",
@@ -141,6 +142,7 @@ class Node(ClientRequests):
         self._on_snapshot_offer = on_snapshot_offer
         self._on_quarantined = on_quarantined
         self._release_disk_reserve = release_disk_reserve
+
         self._log = log
         self._disk_threads = ExitStack()
         self._transport = transport
@@ -149,15 +151,19 @@ class Node(ClientRequests):
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
         self._backup_semaphore = asyncio.Semaphore(_BACKUPS_MAX)
+
         self._inbox: deque[Callable[[float], None]] = deque()  # each action is called with the current time
-        self.dropped_messages = self.leader_changes = 0
+        self.dropped_messages = 0
+        self.leader_changes = 0
         self._leader_ballot: Ballot | None = None
         self.health = HealthStatus()
         self._awaits_promotion = self.status().is_learner
+
         self._timer: asyncio.TimerHandle | None = None
         self._deadline = self._timer_deadline = math.inf
         self._notified_applied_end = replica.store.applied_end
         self._stopping = False
+
         self._leadership_changed = asyncio.Event()
         self._leader_listeners = Listeners()
         self.membership_listeners = Listeners()
@@ -167,6 +173,7 @@ class Node(ClientRequests):
         self._apply_listeners.add(self._notify_progress)
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
+
         self._has_nospace_alarm = False
         self._has_compacted_early = False
         self.corruption: StateCorrupt | None = None
@@ -218,9 +225,8 @@ class Node(ClientRequests):
     def leader(self) -> Leader:
         """Return the leader's id, or 0 if there is none, and its client URLs."""
         status = self.replica.status()
-        leader = Leader(
-            node_id=node_id_of(status.leader or AcceptorId(0)), is_this_node=status.leader == status.acceptor_id
-        )
+        node_id = 0 if status.leader is None else node_id_of(status.leader)
+        leader = Leader(node_id=node_id, is_this_node=status.leader == status.acceptor_id)
         for member in self.store.members.all():
             if member.node_id == leader.node_id:
                 leader.client_urls.extend(member.client_urls)
@@ -239,7 +245,7 @@ class Node(ClientRequests):
         in_effect = self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
-            leader=status.leader and node_id_of(status.leader),
+            leader=None if status.leader is None else node_id_of(status.leader),
             decided_end=status.decided_end,
             is_learner=status.acceptor_id not in newest or status.acceptor_id not in in_effect,
             pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
@@ -277,19 +283,21 @@ class Node(ClientRequests):
         before = self.health
         health = self.replica.health.status
         self.health = health
-        if health != before._replace(reason=health.reason):
-            self._follow_health()
-            if health.has_stepped_aside:
-                logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
-            elif not health.impairments:
-                logger.info("no longer impaired")
-            elif judge(health.impairments).fitness is not Fitness.RETIRING:  # whoever retires the node says why
-                logger.warning("impaired, but still in service", extra={"reason": health.reason})
-            self.health_listeners.notify()
-        had_alarm, self._has_nospace_alarm = (
-            self._has_nospace_alarm,
-            any(each.alarm == NOSPACE for each in self.store.alarms.all()),
-        )
+        if health == before._replace(reason=health.reason):  # at most the wording of the reason has changed
+            return
+
+        self._follow_health()
+        if health.has_stepped_aside:
+            logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
+        elif not health.impairments:
+            logger.info("no longer impaired")
+        elif judge(health.impairments).fitness is not Fitness.RETIRING:  # whoever retires the node says why
+            logger.warning("impaired, but still in service", extra={"reason": health.reason})
+        self.health_listeners.notify()
+
+    def _report_nospace_alarm(self) -> None:
+        had_alarm = self._has_nospace_alarm
+        self._has_nospace_alarm = any(each.alarm == NOSPACE for each in self.store.alarms.all())
         if self._has_nospace_alarm == had_alarm:
             return
         if had_alarm:
@@ -307,7 +315,8 @@ class Node(ClientRequests):
 
         def is_handing_over(now: float) -> bool:
             self.replica.check_health(now)
-            return (progress := self.replica.progress()) is not None and progress.is_transferring
+            progress = self.replica.progress()
+            return progress is not None and progress.is_transferring
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_HANDOVER_TIMEOUT_S):
@@ -319,15 +328,17 @@ class Node(ClientRequests):
         """Transfer leadership to `target`.
 
         Raises:
-            BadLeaderTransferee: If it cannot lead.
+            BadLeaderTransferee: If `target` cannot lead.
             LeaderTransferTimedOut: If a different node ends up as leader.
         """
         to = self.configuration().acceptor_id_of(NodeId(target))
-        if await between_iterations(self.post, partial(self.replica.transfer_leadership, to=to)):
+        successor = await between_iterations(self.post, partial(self.replica.transfer_leadership, to=to))
+        if successor is not None:
             logger.info("transferring leadership", extra={"successor": target})
             await self._wait_until_deposed()
         elif self.is_leader:
             raise BadLeaderTransferee
+
         while (leader := self.status().leader) is None:
             await self._wait_leadership_change()
         if leader != target:
@@ -357,8 +368,9 @@ class Node(ClientRequests):
                 async for chunk in chunks:
                     yield chunk
         except SnapshotTransferError as error:
-            is_corrupt = self.corruption is not None or self.replica.is_quarantined
-            raise (Quarantined() if is_corrupt else SnapshotFailed(str(error))) from error
+            if self.corruption is not None or self.replica.is_quarantined:
+                raise Quarantined from error
+            raise SnapshotFailed(str(error)) from error
 
     def lease_remaining_s(self, lease_id: int) -> int:
         """Return the whole seconds that are left of an existing lease's TTL."""
@@ -377,11 +389,13 @@ class Node(ClientRequests):
                 raise Quarantined
             if store.phase is not Phase.IN_SLOT:
                 break
+
         response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
         response.header.revision = store.revision
         response.time_ms = max(self.time_ms(), store.stamps.time_ms)
         for run in store.timeline.tail(RUNS_MAX).runs:
             response.runs.add(first_slot=run.first_slot, digest=run.digest)
+
         if first_slot < store.applied_end:
             match self.replica.read_applied(Slot(first_slot)):
                 case Decided(entries):
@@ -396,7 +410,7 @@ class Node(ClientRequests):
         return response
 
     async def read_decided(self, start: Slot, end: Slot, bytes_max: int) -> _Entries:
-        """Return what `AcceptorLog.read_decided` does, once the log is free."""
+        """Call `AcceptorLog.read_decided` once the log is not being synced, and return the entries."""
         entries: asyncio.Future[_Entries] = asyncio.get_running_loop().create_future()
 
         def deliver(result: _Entries) -> None:
@@ -441,7 +455,8 @@ class Node(ClientRequests):
         self.wait_for_disk_threads()
         await asyncio.sleep(0)  # lets the threads report their last jobs, whose failure must not pass for a clean stop
         while self._inbox:
-            self._inbox.popleft()(monotonic_clock())
+            action = self._inbox.popleft()
+            action(monotonic_clock())
 
     def wait_for_disk_threads(self) -> None:
         """Block until the last sync and checkpoint have ended. Call this after `run`, before closing the databases.
@@ -457,6 +472,7 @@ class Node(ClientRequests):
         loop = asyncio.get_running_loop()
         append = with_failpoints(self._append, "log_write.before", "log_write.after")
         handled_request_count = 0
+
         while not self._stopping:
             # A slot with expensive commands is applied over several iterations. Let client requests run between them.
             if store.phase is Phase.IN_SLOT and not replica.is_quarantined:
@@ -468,13 +484,16 @@ class Node(ClientRequests):
                 if self._deadline < self._timer_deadline:
                     self._set_timer()
                 await self._wakeup
+
             if self._request_count > handled_request_count + 1:  # a single new request is not delayed for batching
                 await self._gather_requests()
             handled_request_count = self._request_count
+
             self.has_work = False
             now = monotonic_clock()
             while self._inbox:
                 self._inbox.popleft()(now)
+
             for step in replica.run_loop_iteration(now):
                 match step:
                     case Send():
@@ -489,6 +508,7 @@ class Node(ClientRequests):
                         await asyncio.sleep(0)
                     case _:
                         self._perform(step)
+
             if now >= thrifty.deadline:
                 self._send(())  # only the messages that were delayed
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
@@ -498,6 +518,7 @@ class Node(ClientRequests):
     def _report_changes(self) -> None:
         if self.replica.health.status is not self.health:
             self._report_health()
+            self._report_nospace_alarm()
         if self.replica.compactor.early_count and not self._has_compacted_early:
             self._has_compacted_early = True
             logger.warning("compacting history early to stay below a quota; raise the quota to keep more")
@@ -516,7 +537,8 @@ class Node(ClientRequests):
             self._timer.cancel()
         self._timer_deadline = self._deadline
         loop = asyncio.get_running_loop()
-        if (delay_s := self._deadline - monotonic_clock()) > 0:
+        delay_s = self._deadline - monotonic_clock()
+        if delay_s > 0:
             self._timer = loop.call_later(max(delay_s, _TIMER_RESOLUTION_S), self._set_timer)
         else:
             self._timer_deadline = math.inf
@@ -608,7 +630,8 @@ class Node(ClientRequests):
         self.replica.on_state_checkpointed(now)
 
     def _send_to_peers(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
-        self._transport.send(self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()))
+        due = self._thrifty_sender.messages_to_send_now(messages, monotonic_clock())
+        self._transport.send(due)
 
     def _handle_membership_change(self, configuration: ClusterConfiguration) -> None:
         self._log.store_configuration(configuration, sync=False)
@@ -629,11 +652,14 @@ class Node(ClientRequests):
             logger.info("became follower", extra={"leader": node_id_of(change.leader), "ballot": str(change.ballot)})
         else:
             logger.info("no leader", extra={"role": change.role.value, "ballot": str(change.ballot)})
+
         if change.leader is not None:
             self._leaderless_since = None
-            self.leader_changes += change.ballot != self._leader_ballot
+            if change.ballot != self._leader_ballot:
+                self.leader_changes += 1
             self._leader_ballot = change.ballot
         elif self._leaderless_since is None:
             self._leaderless_since = monotonic_clock()
+
         self._leadership_changed.set()
         self._leader_listeners.notify()

@@ -54,6 +54,7 @@ class PeerEvents(PeerHandler):
         parsed = parse_join_request(request, cluster)
         if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
             return parsed
+
         try:
             outcome = await self._node.change_members(parsed)
         except ApiError as error:
@@ -97,8 +98,11 @@ class PeerEvents(PeerHandler):
         self._serving.update()
         if peer == self._node.replica.status().leader:
             self._serving.frontend.end_calls()  # waiting reads may have a read index from the other timeline
-        if self._divergence.is_outvoted(self._node.configuration()) and not self._supervisor.failure.done():
-            self._supervisor.fail(mark_diverged(self._data_dir, self._divergence.describe()))
+
+        is_outvoted = self._divergence.is_outvoted(self._node.configuration())
+        if is_outvoted and not self._supervisor.failure.done():
+            error = mark_diverged(self._data_dir, self._divergence.describe())
+            self._supervisor.fail(error)
 
     def on_stale_incarnation(self, reason: str) -> None:
         # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.

@@ -1,9 +1,10 @@
 """The lists in `--peers` and `--peer-addresses`, and the client ports that follow from them.
 
-`--peers` may leave out the ids, and may leave out this node. No reading of it can form a wrong cluster of several
-nodes, because a bootstrap needs every listed node to hold the same list, and no two nodes have the same *other* nodes.
-Only a list of one node needs nobody's agreement. So it must be written with that node's id, and is never inferred or
-proposed in a remedy: if each operator of a cluster followed that, each node would found its own.
+`--peers` may leave out the ids, and may leave out this node. Misreading such a list cannot form a wrong cluster of
+several nodes: a bootstrap needs every listed node to hold the same list, and no two nodes have the same *other* nodes.
+
+Only a list of one node needs nobody's agreement. That list must therefore give the node's id, and is never inferred or
+proposed in a remedy: if that remedy were followed on every node of a cluster, each node would found its own cluster.
 """
 
 import itertools
@@ -29,13 +30,15 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
     peers: dict[NodeId, Address] = {}
     for entry in _split(text):
         number, equals, rest = entry.partition("=")
-        if not equals or not number.strip().isdecimal() or not 0 < int(number) <= NODE_ID_MAX:
+        has_id = equals and number.strip().isdecimal()
+        if not has_id or not 0 < int(number) <= NODE_ID_MAX:
             raise ConfigError(f"{flag}: {entry!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
         node_id = NodeId(int(number))
         address = Address.parse(rest, flag=flag)
         if peers.get(node_id, address) != address:
             raise ConfigError(f"{flag}: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
         peers[node_id] = address
+
     by_address: dict[Address, NodeId] = {}
     for node_id, peer in peers.items():
         if peer in by_address:
@@ -66,19 +69,26 @@ def resolve_peers(text: str, *, node_id: NodeId | None, own: Address | None) -> 
         if has_ids:
             listed = parse_peers(text)
         else:
-            listed = parse_peers(",".join(f"{number}={entry}" for number, entry in enumerate(entries, 1)))
+            numbered = [f"{number}={entry}" for number, entry in enumerate(entries, 1)]
+            listed = parse_peers(",".join(numbered))
     except ConfigError as error:
         remedies = _correct_spelling(text, node_id, own)
-        raise ConfigError(str(error) if remedies else f"{error}; {_LIST_ADVICE}", *remedies) from None
+        problem = str(error) if remedies else f"{error}; {_LIST_ADVICE}"
+        raise ConfigError(problem, *remedies) from None
+
     if node_id is None:
         raise ConfigError(f"--peers lists nodes {', '.join(map(str, listed))}; select this node with --id")
     if not 0 < node_id <= NODE_ID_MAX:
         raise ConfigError(f"--id {node_id} is not from 1 to {NODE_ID_MAX}; number the nodes from 1")
+
     if has_ids and node_id in listed:
         return listed
     if len(listed) == 1:
-        _refuse_shared_name(next(iter(listed.values())), node_id, own)
-    return _add_this_node(listed, node_id, own) if has_ids else _number_addresses(listed, node_id, own)
+        (only_address,) = listed.values()
+        _refuse_shared_name(only_address, node_id, own)
+    if has_ids:
+        return _add_this_node(listed, node_id, own)
+    return _number_addresses(listed, node_id, own)
 
 
 def remedy_for_shared_name(
@@ -91,14 +101,18 @@ def remedy_for_shared_name(
         etcd_scheme: The scheme of the peer URLs, if the remedy is for `kvstore-etcd`.
     """
     peers = {NodeId(number): address for number, address in enumerate(shared, 1)}
-    if own is None:  # behind NAT, no address is on this machine
-        ids = [number for number, address in peers.items() if is_on_this_machine(address.host)] or [node_id]
+    if own is None:
+        own_ids = [number for number, address in peers.items() if is_on_this_machine(address.host)]
+        if not own_ids:  # behind NAT, no address is on this machine
+            own_ids = [node_id]
     else:
-        aliases = pairs_on_one_host((address, own) for address in shared if address.port == own.port)
-        ids = [number for number, address in peers.items() if (address, own) in aliases]
-    if not (peers and ids):
+        aliases = _find_aliases(own, shared)
+        own_ids = [number for number, address in peers.items() if address in aliases]
+    if not peers or not own_ids:
         return None
-    node_id = node_id if node_id in ids else ids[0]
+    if node_id not in own_ids:
+        node_id = own_ids[0]
+
     condition = "If the cluster has one node at each of them"
     if etcd_scheme:
         members = ",".join(f"node{number}={etcd_scheme}://{address}" for number, address in peers.items())
@@ -107,13 +121,14 @@ def remedy_for_shared_name(
 
 
 def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int:
-    """Return a node's peer port minus 1, or, if that rule fails for any of `peers`, its standard client port.
+    """Return a node's peer port minus 1, or its standard client port if peers on one host have consecutive ports.
 
     Raises:
         ConfigError: If there is no such port.
     """
     pairs = itertools.permutations(peers.values(), 2)
-    if pairs_on_one_host((lower, upper) for lower, upper in pairs if lower.port == upper.port - 1):
+    consecutive = [(lower, upper) for lower, upper in pairs if lower.port == upper.port - 1]
+    if pairs_on_one_host(consecutive):
         port = next(standard_client_ports(peers.values(), node_id), 0)
     else:
         port = peers[node_id].port - 1
@@ -125,11 +140,18 @@ def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int
 def standard_client_ports(peers: Iterable[Address], node_id: NodeId) -> Iterator[int]:
     """Yield the ports 2379, 2389 and so on that none of `peers` has, starting with the `node_id`th."""
     taken = {address.port for address in peers}
-    return itertools.islice((port for port in _STANDARD_CLIENT_PORTS if port not in taken), node_id - 1, None)
+    free = (port for port in _STANDARD_CLIENT_PORTS if port not in taken)
+    return itertools.islice(free, node_id - 1, None)
 
 
 def _split(text: str) -> list[str]:
     return [entry.strip() for entry in text.split(",") if entry.strip()]
+
+
+def _find_aliases(own: Address, addresses: Iterable[Address]) -> list[Address]:
+    """Return the `addresses` that have the same port as `own`, and the same host under any name."""
+    same_port = [(address, own) for address in addresses if address.port == own.port]
+    return [address for address, _ in pairs_on_one_host(same_port)]
 
 
 def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Address | None) -> dict[NodeId, Address]:
@@ -138,22 +160,27 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
         # Clusters usually have an odd size. A list of even length, or of one address, probably omits this node.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
             return listed
-        remedies = [_remedy_with_this_node(_number_others(listed.values(), node_id), node_id)]
+        as_others = _number_others(listed.values(), node_id)
+        remedies = [_remedy_with_this_node(as_others, node_id)]
         if node_id in listed and len(listed) > 1:
             remedies.append(Remedy("If it lists all nodes", {"peers": format_peers(listed)}))
         problem = f"--peers has no ids, and does not show which address is that of node {node_id}"
-        raise ConfigError(problem if len(listed) > 1 else f"{problem}; {_LIST_ADVICE}", *remedies)
+        if len(listed) <= 1:
+            problem += f"; {_LIST_ADVICE}"
+        raise ConfigError(problem, *remedies)
+
     if listed.get(node_id) == own and len(listed) > 1:
         return listed
-    aliases = pairs_on_one_host((address, own) for address in listed.values() if address.port == own.port)
-    others = [address for address in listed.values() if (address, own) not in aliases]
+    aliases = _find_aliases(own, listed.values())
+    others = [address for address in listed.values() if address not in aliases]
     if not others:
         raise ConfigError(f"--peers has no ids, and no address but this node's own, {own}; {_LIST_ADVICE}")
     if len(others) == len(listed):
         return _add_this_node(_number_others(others, node_id), node_id, own)
     if node_id in listed and listed[node_id] not in others:
         return listed
-    own_entry = next(address for address in listed.values() if address not in others)
+
+    own_entry = aliases[0]
     corrected = format_peers(_number_others(others, node_id) | {node_id: own_entry})
     raise ConfigError(
         f"--peers has no ids, so the address of node {node_id}, {own}, must be at position {node_id}",
@@ -162,8 +189,10 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
 
 
 def _refuse_shared_name(entry: Address, node_id: NodeId, own: Address | None) -> None:
-    """Raise `ConfigError` if the only entry, which is not marked as this node's, may stand for it and for others."""
-    if remedy := remedy_for_shared_name(find_shared_addresses(entry), node_id, own):
+    """Raise `ConfigError` if the only entry is a name with several addresses, one of which may be this node's."""
+    shared = find_shared_addresses(entry)
+    remedy = remedy_for_shared_name(shared, node_id, own)
+    if remedy is not None:
         raise ConfigError(f"--peers has only one name, {entry}, which has several addresses", remedy)
 
 
@@ -181,7 +210,8 @@ def _add_this_node(others: dict[NodeId, Address], node_id: NodeId, own: Address 
     # All nodes must arrive at the same text, even if one flag says 127.0.0.1 and the other localhost.
     neighbours = pairs_on_one_host((other, own) for other in others.values())
     host = next((other.host for other, _ in neighbours), own.host)
-    return parse_peers(format_peers(others | {node_id: Address(host, own.port)}))
+    peers = others | {node_id: Address(host, own.port)}
+    return parse_peers(format_peers(peers))  # which sorts the nodes and refuses duplicates
 
 
 def _remedy_with_this_node(others: Mapping[NodeId, Address], node_id: NodeId) -> Remedy:
@@ -193,29 +223,50 @@ def _remedy_with_this_node(others: Mapping[NodeId, Address], node_id: NodeId) ->
 
 def _guess_address(others: Mapping[NodeId, Address], node_id: NodeId) -> Address | None:
     """Continue the pattern of the other nodes' ports, or of the numbers in their hosts, if there is one."""
-    hosts = {address.host for address in others.values()}
     ports = {other: address.port for other, address in others.items()}
-    if len(hosts) == 1:
-        port = _extrapolate(ports, node_id)
-        return Address(hosts.pop(), port) if port is not None and port in _UNPRIVILEGED_PORTS else None
-    # Split each host around its last number, as in db2.example.com or 10.0.0.2.
-    parts = {other: re.split(r"(\d+)(?=\D*$)", address.host) for other, address in others.items()}
-    if any(len(part) != 3 for part in parts.values()) or len({(part[0], part[2]) for part in parts.values()}) > 1:
-        return None
-    prefix, digits, suffix = parts[min(parts)]
-    number = _extrapolate({other: int(part[1]) for other, part in parts.items()}, node_id)
     port = _extrapolate(ports, node_id)
-    if number is None or number < 0 or port is None or port not in _UNPRIVILEGED_PORTS:
+    if port is None or port not in _UNPRIVILEGED_PORTS:
         return None
-    width = len(digits) if digits.startswith("0") else 0
-    return Address(f"{prefix}{number:0{width}}{suffix}", port)
+    host = _guess_host(others, node_id)
+    return None if host is None else Address(host, port)
+
+
+def _guess_host(others: Mapping[NodeId, Address], node_id: NodeId) -> str | None:
+    hosts = {address.host for address in others.values()}
+    if len(hosts) == 1:
+        return hosts.pop()
+
+    # Split each host around its last number, as in db2.example.com or 10.0.0.2.
+    patterns = set()
+    digits_by_node = {}
+    for other, address in others.items():
+        parts = re.split(r"(\d+)(?=\D*$)", address.host)
+        if len(parts) != 3:
+            return None
+        prefix, digits, suffix = parts
+        patterns.add((prefix, suffix))
+        digits_by_node[other] = digits
+    if len(patterns) > 1:
+        return None
+
+    numbers = {other: int(digits) for other, digits in digits_by_node.items()}
+    number = _extrapolate(numbers, node_id)
+    if number is None or number < 0:
+        return None
+
+    prefix, suffix = patterns.pop()
+    first_digits = digits_by_node[min(others)]
+    width = len(first_digits) if first_digits.startswith("0") else 0
+    return f"{prefix}{number:0{width}}{suffix}"
 
 
 def _extrapolate(numbers: Mapping[NodeId, int], node_id: NodeId) -> int | None:
-    """Return the number of `node_id`, if the given ones grow in equal steps with the id."""
+    """Return the number of `node_id`, if the other nodes' `numbers` grow in equal steps with the id."""
     first, last = min(numbers), max(numbers)
     if first == last:  # a single number shows its step only by ending in the id, as 5002 does for node 2
-        return numbers[first] - first + node_id if numbers[first] % 10 == first else None
+        ends_in_id = numbers[first] % 10 == first
+        return numbers[first] - first + node_id if ends_in_id else None
+
     step = (numbers[last] - numbers[first]) // (last - first)
     if any(number != numbers[first] + step * (other - first) for other, number in numbers.items()):
         return None
@@ -229,16 +280,19 @@ def _correct_spelling(text: str, node_id: NodeId | None, own: Address | None) ->
     addresses = [address for _, address in guesses if address is not None]
     if node_id is None or not guesses or len(addresses) < len(guesses):
         return ()
+
     flags: dict[str, str | int] = {}
     if len(numbers) < len(addresses):
         corrected = ",".join(map(str, addresses))
     else:
-        shift = 1 if 0 in numbers else 0
-        corrected = ",".join(f"{number + shift}={address}" for number, address in zip(numbers, addresses, strict=True))
-        node_id = NodeId(node_id + shift)
-        flags = {"id": node_id} if shift else {}
+        if 0 in numbers:  # the nodes were numbered from 0
+            numbers = [number + 1 for number in numbers]
+            node_id = NodeId(node_id + 1)
+            flags["id"] = node_id
+        corrected = ",".join(f"{number}={address}" for number, address in zip(numbers, addresses, strict=True))
     if corrected == text:
         return ()
+
     try:
         peers = resolve_peers(corrected, node_id=node_id, own=own)
     except ConfigError as error:
@@ -253,6 +307,12 @@ def _guess_entry(entry: str) -> tuple[int | None, Address | None]:
     match = _MISSPELLED_ENTRY.fullmatch(entry)
     if match is None or not (match["host"] or match["port"]):
         return None, None
-    number = re.search(r"\d+$", match["name"] or match["number"] or "")
-    address = Address(match["host"] or "localhost", int(match["port"] or DEFAULT_PEER.port))
-    return int(number[0]) if number else None, address if address.port in _UNPRIVILEGED_PORTS else None
+
+    label = match["name"] or match["number"] or ""
+    digits = re.search(r"\d+$", label)
+    number = int(digits.group()) if digits else None
+
+    host = match["host"] or "localhost"
+    port = int(match["port"] or DEFAULT_PEER.port)
+    address = Address(host, port) if port in _UNPRIVILEGED_PORTS else None
+    return number, address

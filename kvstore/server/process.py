@@ -47,15 +47,9 @@ async def serve(config: ServerConfig) -> None:
         ClusterMismatch: If the node cannot join its peers.
     """
     logger.info("starting", extra={"release": RELEASE, "data_dir": str(config.data_dir.absolute())})
-    loop = asyncio.get_running_loop()
-    stop = asyncio.Event()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, stop.set)
-    if config.owners_dir is not None:
-        terminate_without_owners(config.owners_dir)
-        if config.embedded_socket is not None:
-            terminate_when_dismissed(config.owners_dir / EMBEDDED_CONFIG)
+    stop = _listen_for_stop(config)
     message_filter = Partitions(config.partitions_file).can_send if config.partitions_file else None
+
     disk_space = None
     while not stop.is_set():
         server = Server(config, message_filter=message_filter, disk_space=disk_space, owns_process=True)
@@ -82,6 +76,19 @@ async def serve(config: ServerConfig) -> None:
                 await _idle(config, stop, "this node was removed from the cluster; restart it to join again")
 
 
+def _listen_for_stop(config: ServerConfig) -> asyncio.Event:
+    """Return an event that SIGTERM and SIGINT set. A node with owners also terminates once they no longer need it."""
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
+    if config.owners_dir is not None:
+        terminate_without_owners(config.owners_dir)
+        if config.embedded_socket is not None:
+            terminate_when_dismissed(config.owners_dir / EMBEDDED_CONFIG)
+    return stop
+
+
 async def _run(server: Server, stop: asyncio.Event) -> None:
     """Run `server` until `stop` is set, or raise the reason why it cannot continue."""
     loop = asyncio.get_running_loop()
@@ -93,6 +100,7 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
         if start_task.done():
             start_task.result()
             await asyncio.wait((server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
+
         if server.failure.done():
             failure = server.failure.result()
             if isinstance(failure, ClusterMismatch | DiskFull | StateFull | StateInTheWay | HistoryDiverged):

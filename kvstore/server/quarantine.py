@@ -20,7 +20,7 @@ _REBUILD_BACKOFF_S: Final = 60.0
 
 
 async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:
-    """Wait until a request, a task or the node itself finds corruption, and then end the node with it.
+    """Wait until a request, a task or the node itself finds corruption, and then fail the node with that error.
 
     The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
     """
@@ -29,10 +29,12 @@ async def restart_when_quarantined(node: Node, serving: Serving, config: ServerC
     mark_state_corrupt(config.data_dir)
     was_corrupt_before = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms.all()
     serving.update()
+
     with suppress(TimeoutError):  # there may be no quorum
         async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
             await node.wait_corrupt_alarm()
             await node.wait_for_handover()
+
     if was_corrupt_before:
         logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
         await asyncio.sleep(_REBUILD_BACKOFF_S)

@@ -34,6 +34,7 @@ async def recover(
     store = storage.store
     # A cluster restored from a backup raises its revision, so as not to reuse any that clients have already seen.
     bump_revision_after_restore(storage.connection, store, bootstrap_time_ms=membership.cluster.created_at_ms)
+
     timing = PaxosConfig(
         acceptor_id=log.acceptor_id,
         heartbeat_s=config.heartbeat_ms / 1000,
@@ -54,6 +55,7 @@ async def recover(
         index_quota_bytes=config.index_quota_bytes,
         raises_quota_alarm=config.embedded_socket is None,  # an embedded store has no operator to disarm it
     )
+
     build = partial(
         recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=rng, clock=membership.clock
     )
@@ -66,6 +68,7 @@ async def recover(
         )
         storage.is_verified = True  # the sender verified the snapshot, and its checksums matched
         replica = build(now=monotonic_clock())
+
     _, log_end = log.slot_range
     logger.info(
         "recovered",
@@ -77,6 +80,7 @@ async def recover(
         },
     )
     yield replica
+
     # A stop does not wait for a long slot. The next start applies it again, and the uncommitted ones before it.
     if supervisor.is_state_trusted and store.phase is not Phase.IN_SLOT:
         replica.commit_state()

@@ -1,6 +1,6 @@
 """The node's part in local reads: it publishes a row table for as long as its users may read without asking it.
 
-`kvstore.embedded.local_reads` has the argument that relies on this.
+`kvstore.embedded.local_reads` explains why such reads are safe.
 """
 
 import asyncio
@@ -36,7 +36,10 @@ class RowPublisher:
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
         self._checkpointed_end = 0
-        self._requested_slot_end = self._requested_rows_end = 0  # what the last requested checkpoint must contain
+        # The slots and rows that the last requested checkpoint must contain.
+        self._requested_slot_end = 0
+        self._requested_rows_end = 0
+
         node.membership_listeners.add(self._withdraw)  # before anything is sent to a new member
         node.add_apply_listener(self._on_applied)  # before any response
         serving.listeners.add(self._on_serving_updated)
@@ -56,7 +59,8 @@ class RowPublisher:
     def _may_publish(self) -> bool:
         replica = self._node.replica
         status = replica.status()
-        configurations = [self._node.configuration(), *(entry.configuration for entry in replica.configurations())]
+        configurations = [entry.configuration for entry in replica.configurations()]
+        configurations.append(self._node.configuration())
         is_alone = all(configuration.members == (status.acceptor_id,) for configuration in configurations)
         is_elected = status.leader is not None  # filling a table any earlier would slow down the start
         return is_alone and is_elected and self._serving.accepts_calls and not self._store.auth.is_enabled
@@ -68,11 +72,14 @@ class RowPublisher:
             for interval in count():
                 if self._may_publish():
                     if self._table is None or self._table.is_withdrawn:
-                        if (table := self._create_table()) is None:
+                        table = self._create_table()
+                        if table is None:
                             return
                         await self._fill(table)
+
                     # Users read only the database's main file. Bring the rows there once the writes pause.
-                    is_due = self._rows_end() == previous_end or interval % _INTERVALS_PER_CHECKPOINT == 0
+                    have_writes_paused = self._rows_end() == previous_end
+                    is_due = have_writes_paused or interval % _INTERVALS_PER_CHECKPOINT == 0
                     previous_end = self._rows_end()
                     if is_due and self._requested_rows_end < previous_end:
                         self._request_checkpoint()

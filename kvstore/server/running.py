@@ -70,6 +70,7 @@ async def run_node(
     log = storage.log
     transport = membership.transport
     frontend = port.frontend
+
     report_room = partial(replica.health.set_impairment, Impairment.NO_ROOM_FOR_SNAPSHOT)
     fetcher = SnapshotFetcher(replica.store, storage.snapshot_files, fetch=transport.fetch_snapshot, report=report_room)
     node = Node(
@@ -83,6 +84,7 @@ async def run_node(
         election_timeout_s=config.election_timeout_ms / 1000,
         limits=NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes),
     )
+
     supervisor.corruption_listeners.append(node.quarantine)
     node.add_apply_listener(transport.on_applied)  # before the watches, which are notified in order
     methods = all_methods(
@@ -93,6 +95,7 @@ async def run_node(
         audit=audit,
         metrics=port.request_metrics,
     )
+
     divergence = Divergence(log.acceptor_id)
     serving = Serving(frontend, node, divergence)
     node.add_leader_listener(serving.update)
@@ -115,12 +118,14 @@ async def run_node(
                 await storage.verify()
             except StateCorrupt as error:
                 node.quarantine(error)
+
         node_loop = supervisor.spawn(node.run(), name="node", is_critical=True)
         try:
             events = PeerEvents(node, log, divergence, serving, audit=audit, supervisor=supervisor)
             transport.connect(events, membership.cluster.cluster_id, node.configuration())
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, methods, serving, divergence)
+
             # Clients are still served while they are being shed, which needs a trusted state.
             if supervisor.is_state_trusted:
                 await frontend.shed_clients(within_s=_SHED_MAX_S, is_futile=lambda: replica.health.is_cluster_stopping)
@@ -139,7 +144,8 @@ async def _fetch_snapshots(fetcher: SnapshotFetcher, node: Node, supervisor: Sup
 
 
 def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseException], None]) -> None:
-    if (error := membership_error(node.configuration(), node.replica.status().acceptor_id)) is not None:
+    error = membership_error(node.configuration(), node.replica.status().acceptor_id)
+    if error is not None:
         fail(error)
     else:
         serving.update()

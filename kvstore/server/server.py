@@ -87,7 +87,8 @@ class Server:
         tls = NodeTls(config)
         await check_ports(config)
         await hold(supervisor.running({"certificates": tls.watch()}))
-        audit = self._resources.enter_context(closing(AuditLog(config.audit_log or config.data_dir / "audit.log")))
+        audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
+        self._resources.enter_context(closing(audit))
 
         # 1. Storage is opened: the acceptor log and the state. This precedes any contact with a peer, because a node
         # with a damaged log may have forgotten its votes, and must not vote again.
@@ -125,7 +126,8 @@ class Server:
 
     async def stop(self) -> None:
         """Transfer leadership, drain requests and release all resources. Calling it again does nothing."""
-        if self.running is not None and not (self.failure.done() or self._supervisor.is_crashing):
+        has_failed = self.failure.done() or self._supervisor.is_crashing
+        if self.running is not None and not has_failed:
             self.running.node.set_impairment(Impairment.STOPPING, "it is stopping")
             await self.running.node.wait_for_handover()
         await self._resources.aclose()
@@ -137,5 +139,6 @@ class Server:
 
     @property
     def has_been_member(self) -> bool:
-        """Whether the cluster has accepted the node since `start`. One that restarts may have been removed long ago."""
-        return self._was_just_admitted or (self.running is not None and self.running.node.leader_changes > 0)
+        """Whether the cluster has accepted the node since `start`. A restarted node may have been removed long ago."""
+        has_seen_leader = self.running is not None and self.running.node.leader_changes > 0
+        return self._was_just_admitted or has_seen_leader

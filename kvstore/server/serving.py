@@ -45,8 +45,8 @@ def serving_state(facts: NodeFacts) -> ServingState:
     """Return what the client ports must do. Of several obstacles, clients are told the first in the order below."""
     if facts.is_corrupt:
         state = ServingState("this node has found its data corrupt and is about to rebuild it", ends_calls=True)
-    elif (step := facts.start_step) is not None:
-        state = ServingState(step.description, is_starting=not step.is_blocked)
+    elif facts.start_step is not None:
+        state = ServingState(facts.start_step.description, is_starting=not facts.start_step.is_blocked)
     elif facts.divergence is not None:
         reason = f"{facts.divergence}; waiting for the other members to show which history has a quorum"
         state = ServingState(reason, ends_calls=True)
@@ -94,6 +94,7 @@ class Serving:
             has_leader=status.leader is not None,
             health=node.health,
         )
+
         state = serving_state(facts)
         self.accepts_calls = state.refusal is None and not state.refuses_grpc
         self.listeners.notify()

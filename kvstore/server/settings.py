@@ -29,25 +29,34 @@ class Remedy(NamedTuple):
         """The settings as command-line arguments."""
         arguments = []
         for name, value in self.flags.items():
-            arguments += [flag_of(name)] if value is True else [flag_of(name), str(value)]
+            arguments.append(flag_of(name))
+            if value is not True:
+                arguments.append(str(value))
         return arguments
 
     def as_command(self) -> str:
-        """Spell it out as this `kv-server`'s command line, with the remedy's flags in place of the given ones."""
+        """Return the condition and this process's command line, with the remedy's flags in place of the given ones."""
         replaced = set(map(flag_of, self.flags))
         kept = []
         is_replaced = False
         for argument in sys.argv[1:]:
             if argument.startswith("--"):
-                is_replaced = argument.partition("=")[0] in replaced
+                flag, _, _value = argument.partition("=")
+                is_replaced = flag in replaced
             if not is_replaced:
                 kept.append(argument)
-        commands = [self.first, ["kv-server", *kept, *self.arguments]]
-        return f"{self.condition}, run: {' && '.join(shlex.join(words) for words in commands if words)}"
+
+        command = shlex.join(["kv-server", *kept, *self.arguments])
+        if self.first:
+            command = f"{shlex.join(self.first)} && {command}"
+        return f"{self.condition}, run: {command}"
 
     def __str__(self) -> str:
-        steps = [f"run `{shlex.join(self.first)}`"] if self.first else []
-        steps += [f"pass {shlex.join(self.arguments)}"] if self.flags else []
+        steps = []
+        if self.first:
+            steps.append(f"run `{shlex.join(self.first)}`")
+        if self.flags:
+            steps.append(f"pass {shlex.join(self.arguments)}")
         return f"{self.condition}, {' and '.join(steps)}"
 
 
@@ -91,14 +100,16 @@ def setting(
         description: The text for `--help`.
         name: The setting's name, if it differs from the field's.
         parse: Converts a value other than None for the field. It is called as `parse(value, flag="--name")`.
-        programs: Which commands have the flag. `kvstore.open` has those of `kv-server`.
+        programs: Which commands have the flag. `kvstore.open` has the settings of `kv-server`.
         **option: Further arguments of `click.option`. A `metavar` that ends in ",…" makes a `ListOption`.
     """
     if option.get("metavar", "").endswith(",…"):
         option["cls"] = ListOption
     if type(default) is int:
         option.setdefault("metavar", "N")  # instead of INTEGER RANGE
-    option = {"default": default, "help": description} | ({"is_flag": True} if default is False else {}) | option
+    if default is False:
+        option.setdefault("is_flag", True)
+    option = {"default": default, "help": description} | option
     return field(metadata={"setting": _Setting(name, parse, programs, option)})
 
 
@@ -109,7 +120,8 @@ def options(program: Program, *classes: type) -> list[click.Parameter]:
         for _, name, declared in _settings_of(cls):
             if declared.programs in (program, "both"):
                 arguments = dict(declared.option)
-                parameters.append(arguments.pop("cls", click.Option)([flag_of(name)], **arguments))
+                option_class = arguments.pop("cls", click.Option)
+                parameters.append(option_class([flag_of(name)], **arguments))
     return parameters
 
 
@@ -118,13 +130,14 @@ def pop_fields(cls: type, values: dict[str, Any]) -> Mapping[str, Any]:
     parsed = {}
     for field_name, name, declared in _settings_of(cls):
         value = values.pop(name, declared.option["default"])
-        parsed[field_name] = (
-            declared.parse(value, flag=flag_of(name)) if declared.parse and value is not None else value
-        )
+        if declared.parse and value is not None:
+            value = declared.parse(value, flag=flag_of(name))
+        parsed[field_name] = value
     return parsed
 
 
 def _settings_of(cls: type) -> Iterator[tuple[str, str, _Setting]]:
+    """Yield the field name, the setting's name and the declaration of each setting of `cls`."""
     for item in fields(cls):
         if declared := item.metadata.get("setting"):
             yield item.name, declared.name or item.name, declared

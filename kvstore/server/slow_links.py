@@ -1,7 +1,7 @@
 """Tells the operator when the leader is slow to reach a quorum.
 
-The leader does not hand over for this. It cannot tell its own links from the network's or from overload, and an
-election would have to cross the same links, with every value that is in flight.
+The leader does not hand over for this. It cannot tell whether its own links, the whole network or overload are to
+blame, and an election would have to cross the same links, with every value that is in flight.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ async def warn_of_slow_links(replica: Replica, election_timeout_s: float) -> Non
         since = monotonic_clock() - election_timeout_s
         if progress is None or progress.leader_since >= since:
             continue
+
         configuration = replica.configurations()[0].configuration
         prompt = progress.replied_since(since)
         is_slow = is_quorum(configuration, progress.alive) and not is_quorum(configuration, prompt)

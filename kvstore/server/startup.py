@@ -113,23 +113,31 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
 def check_may_found(config: ServerConfig) -> None:
     """Raise `ClusterMismatch` if the only initial member has a name that may stand for several nodes.
 
-    Each of them would found its own cluster. This resolves names. One that does not resolve is accepted, as that of a
-    new pod may not until the pod is ready.
+    Each of them would found its own cluster. This resolves names. A name that does not resolve is accepted, because a
+    new pod's name may not resolve until the pod is ready.
     """
     if len(config.peers) > 1:
         return
     entry = config.peers[config.node_id]
     listeners = config.peer_listeners
-    if not (shared := find_shared_addresses(entry, listeners, _FOUNDING_LOOKUP_TIMEOUT_S)):
+    shared = find_shared_addresses(entry, listeners, _FOUNDING_LOOKUP_TIMEOUT_S)
+    if not shared:
         return
+
     given = (config.peer_addresses.get(config.node_id, entry), *listeners)
-    own = next((address for address in given if address.host != entry.host and not is_wildcard(address.host)), None)
-    remedy = remedy_for_shared_name(shared, config.node_id, own, etcd_scheme=config.peer_scheme if config.name else "")
+    specific = [address for address in given if address.host != entry.host and not is_wildcard(address.host)]
+    own = specific[0] if specific else None
+    etcd_scheme = config.peer_scheme if config.name else ""
+    remedy = remedy_for_shared_name(shared, config.node_id, own, etcd_scheme=etcd_scheme)
+    remedies = [remedy] if remedy else []
+
+    flag = "--initial-cluster" if config.name else "--peers"
+    hosts = ", ".join(address.host for address in shared)
     raise ClusterMismatch(
-        f"{'--initial-cluster' if config.name else '--peers'} lists only {entry}, but this node does not listen on all "
-        f"of its addresses, {', '.join(address.host for address in shared)}, and a node at each would found its own "
+        f"{flag} lists only {entry}, but this node does not listen on all "
+        f"of its addresses, {hosts}, and a node at each would found its own "
         "cluster. Replace it by the same list on all nodes, in which each node has an address of its own",
-        *([remedy] if remedy else []),
+        *remedies,
     )
 
 
@@ -153,7 +161,8 @@ class Startup:
         self._connector = Connector(tls.peer)
         # If this node's client port uses TLS, those of the other nodes are assumed to use it too. This node then
         # connects to them with its peer credentials or, if it has none, with those of its client port.
-        self._client_connector = Connector(tls.client and (tls.peer or tls.client), is_for_peer_port=False)
+        credentials = tls.peer or tls.client
+        self._client_connector = Connector(credentials if tls.client else None, is_for_peer_port=False)
         self._config = config
         self._log = log
         self._store = store
@@ -184,18 +193,22 @@ class Startup:
             reason += _describe_access_errors(self._connector.connection_errors) + advice
             # Suggest --join, not --auto-join, with which a member started on the wrong directory would replace itself.
             member = bootstrap.smaller_cluster_address if is_kv_server else None
-            self._report(reason, level, Remedy("To join that cluster", {"join": member}) if member else None)
+            remedy = Remedy("To join that cluster", {"join": member}) if member else None
+            self._report(reason, level, remedy)
 
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=report)
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
                 raise ClusterExists(outcome.reason)
-            raise (ReplacementNeeded if outcome.needs_replacement else ClusterMismatch)(outcome.reason)
+            if outcome.needs_replacement:
+                raise ReplacementNeeded(outcome.reason)
+            raise ClusterMismatch(outcome.reason)
         if self._store.members.all():  # a new store lists no members, and neither does one restored from a backup
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                 "kv-admin force-new-cluster --to-backup FILE on this directory, and kv-admin restore FILE"
             )
+
         cluster = ClusterInfo(
             cluster_id=outcome.cluster_id,
             storage_ids=outcome.storage_ids,
@@ -236,9 +249,8 @@ class Startup:
         transport.set_members(self._cluster.configuration)
         addresses = list(map(transport.address_of, transport.peers))
         answering = await _describe_cluster(self._connector, addresses) if len(addresses) > 1 else {}
-        await SnapshotFetcher(self._store, files, fetch=fetch, report=report).install_first(
-            min_applied_end=min_applied_end, peers=sources, refresh_peers=refresh_peers
-        )
+        fetcher = SnapshotFetcher(self._store, files, fetch=fetch, report=report)
+        await fetcher.install_first(min_applied_end=min_applied_end, peers=sources, refresh_peers=refresh_peers)
 
     @property
     def _cluster(self) -> ClusterInfo:
@@ -249,24 +261,26 @@ class Startup:
         """Check that a restarting node is still a member, and that its flags do not point to another cluster."""
         if (reason := reason_node_must_exit(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
+
         # The nodes listed in the flags need not answer, because they may have been removed long ago.
         responses = await _list_members(self._client_connector, self._config.join)
         found = [f"{response.header.cluster_id:016x}" for response in responses]
         known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
         unknown = [address for address in self._other_peers() if address not in known]
-        replies = (await _describe_cluster(self._connector, unknown)).values()
-        found += [reply.cluster_id.hex() for reply in replies]
+        replies = await _describe_cluster(self._connector, unknown)
+        found += [reply.cluster_id.hex() for reply in replies.values()]
         if found and cluster.cluster_id.hex() not in found:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
                 f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {found[0]}; "
                 "correct the flags, or join with an empty directory"
             )
+
         config = self._config
         size = len(cluster.configuration.members)
         # A sole member decides every membership change itself, so a later epoch proves that its directory is an old
         # copy. It needs no quorum, so no peer would stop it later.
-        epochs = [reply.configuration.epoch for reply in replies if reply.cluster_id == cluster.cluster_id]
+        epochs = [reply.configuration.epoch for reply in replies.values() if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
         if size == 1 and has_missed_changes:
             raise ClusterMismatch(
@@ -285,7 +299,9 @@ class Startup:
         configuration = cluster.configuration
         size = len(configuration.members)
         problem = f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}"
-        past_and_present = {*cluster.peers, *map(node_id_of, (*configuration.members, *configuration.removed))}
+        acceptor_ids = configuration.members + configuration.removed
+        past_and_present = {*cluster.peers, *map(node_id_of, acceptor_ids)}
+
         # A node may keep its old list after `kv-admin force-new-cluster`, which draws the cluster id at random, or if
         # it uses etcd's flags, as in etcd. An embedded node may not, because nobody would read the warning in its log.
         was_forced = cluster.cluster_id != derive_cluster_id(cluster.storage_ids)
@@ -294,13 +310,15 @@ class Startup:
             reason = f"{problem}. It applies only to an empty directory: remove the extra entries, and add nodes with"
             logger.warning("ignoring --peers", extra={"reason": f"{reason} --join"})
             return
+
         grow: dict[str, str | int] = {"auto_join": True}
         if not config.data_dir.is_absolute():
             grow["data_dir"] = str(config.data_dir.absolute())
         if configuration.addresses[self._log.acceptor_id] != str(config.advertise_peer):
             grow["advertise_peer"] = str(config.advertise_peer)
         names = (f"{config.data_dir}.old{number or ''}" for number in itertools.count())
-        set_aside = ("mv", str(config.data_dir), next(name for name in names if not os.path.lexists(name)))
+        unused_name = next(name for name in names if not os.path.lexists(name))
+        set_aside = ("mv", str(config.data_dir), unused_name)
         raise ClusterMismatch(
             f"{problem}, so its writes would not be replicated",
             Remedy("To keep its data and grow (the other nodes must then join it)", grow),
@@ -320,6 +338,7 @@ class Startup:
                 f"cluster, give all restored nodes {remedy}. To add this node to a cluster that is already running, "
                 "join with an empty directory"
             )
+
         joiner = Joiner(
             self._log,
             address=self._own_address(),
@@ -379,18 +398,18 @@ class Startup:
     async def _find_seeds(self) -> list[str]:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints that answer."""
         responses = await _list_members(self._client_connector, self._config.join)
-        if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
-            raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
-        if not responses and not self._other_peers():
+        _check_one_cluster({f"{response.header.cluster_id:016x}" for response in responses})
+        peers = self._other_peers()
+        if responses:
+            preferred = _listed_peer_addresses(responses)
+        elif not peers:
             return await self._find_peer_ports(self._config.join)
-        if not responses and len(peers := self._other_peers()) > 1:
-            return list(dict.fromkeys([*await _describe_cluster(self._connector, peers), *peers]))
-        # Members that have just answered come first. Of the rest, those without a name are left out, because they have
-        # never started or are still joining.
-        answered = [m for response in responses for m in response.members if response.header.member_id == m.ID]
-        named = [m for response in responses for m in response.members if m.name]
-        urls = [url for member in answered + named for url in member.peerURLs]
-        return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + self._other_peers()))
+        elif len(peers) > 1:
+            answering = await _describe_cluster(self._connector, peers)
+            preferred = list(answering)
+        else:
+            return peers
+        return list(dict.fromkeys(preferred + peers))
 
     async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
         """Return those of the `--join` endpoints that are peer addresses of members, which serve just as well."""
@@ -398,8 +417,7 @@ class Startup:
         # client ports.
         connector = Connector(self._connector.tls)
         replies = await _describe_cluster(connector, list(map(str, endpoints)))
-        if len(clusters := {reply.cluster_id.hex() for reply in replies.values()}) > 1:
-            raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
+        _check_one_cluster({reply.cluster_id.hex() for reply in replies.values()})
         return list(replies)
 
     def _report_unusable_endpoints(self) -> None:
@@ -412,8 +430,12 @@ class Startup:
                     f"--join cannot list the members, because {endpoint} has authentication enabled ({refusal}); "
                     f"{remedy}, as shown by 'kv-client member list'"
                 )
-        reason = f"waiting for a client endpoint in --join to answer: {','.join(map(str, self._config.join))}"
-        self._report(f"{reason}; correct the TLS settings, or {remedy}" if refusals else reason)
+
+        endpoints = ",".join(map(str, self._config.join))
+        reason = f"waiting for a client endpoint in --join to answer: {endpoints}"
+        if refusals:
+            reason += f"; correct the TLS settings, or {remedy}"
+        self._report(reason)
 
     def _report(self, reason: str, level: int = logging.INFO, remedy: Remedy | None = None) -> None:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log.
@@ -423,6 +445,7 @@ class Startup:
         access_errors = self._client_connector.access_errors | self._connector.access_errors
         reason += _describe_access_errors(access_errors)
         self._on_step(StartStep(reason, is_blocked=True))
+
         if time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
             self._reported = set()
             self._reported_at = time.monotonic()
@@ -439,11 +462,13 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
         ClusterMismatch: If none of `peers` answers, or the cluster has no such member.
         ReplacementNeeded: If the member has started before.
     """
-    replies = (await _describe_cluster(connector, [str(peer) for peer in peers])).values()
+    replies = await _describe_cluster(connector, [str(peer) for peer in peers])
     if not replies:
         tried = ",".join(map(str, peers)) + _describe_access_errors(connector.access_errors)
         raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
-    newest = configuration_from_wire(max((reply.configuration for reply in replies), key=lambda wire: wire.epoch))
+
+    newest_reply = max(replies.values(), key=lambda reply: reply.configuration.epoch)
+    newest = configuration_from_wire(newest_reply.configuration)
     member = newest.member_at_address(str(address))
     if member is None:
         url = f"{connector.scheme}://{address}"
@@ -458,8 +483,10 @@ def describe_peer_listener(config: ServerConfig) -> str:
     if (listener := config.listen_peer) is None:
         return ""
     found = resolve_promptly([*config.peer_listeners, *config.peers.values()])
-    bound = min((address for address in found[listener.host] if ":" not in address), default=listener.host)
+    ipv4_addresses = [address for address in found[listener.host] if ":" not in address]
+    bound = min(ipv4_addresses, default=listener.host)
     text = f"; this node listens for peers on {bound}:{listener.port}"
+
     is_local = all(are_loopback(found[own.host]) for own in config.peer_listeners)
     if is_local and not all(are_loopback(found[peer.host]) for peer in config.peers.values()):
         text += (
@@ -467,6 +494,27 @@ def describe_peer_listener(config: ServerConfig) -> str:
             f"or pass --listen-peer 0.0.0.0:{listener.port}"
         )
     return text
+
+
+def _check_one_cluster(cluster_ids: set[str]) -> None:
+    if len(cluster_ids) > 1:
+        raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(cluster_ids))}")
+
+
+def _listed_peer_addresses(responses: Sequence[MemberListResponse]) -> list[str]:
+    """Return the members' peer addresses, starting with the members that sent the `responses`.
+
+    Other members are left out if they have no name, because they have never started or are still joining.
+    """
+    answering_urls: list[str] = []
+    named_urls: list[str] = []
+    for response in responses:
+        for member in response.members:
+            if response.header.member_id == member.ID:
+                answering_urls += member.peerURLs
+            if member.name:
+                named_urls += member.peerURLs
+    return [url.rpartition("://")[2] for url in answering_urls + named_urls]
 
 
 def _describe_access_errors(access_errors: dict[str, str]) -> str:
@@ -486,7 +534,8 @@ async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> dict[
 
 async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> list[MemberListResponse]:
     """Return the member lists of those client endpoints that answer."""
-    return list((await _ask_all(map(str, endpoints), connector.call_member_list)).values())
+    responses = await _ask_all(map(str, endpoints), connector.call_member_list)
+    return list(responses.values())
 
 
 async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:
@@ -494,7 +543,8 @@ async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any,
     answers: dict[str, T] = {}
 
     async def collect(address: str) -> None:
-        if (answer := await ask(address)) is not None:
+        answer = await ask(address)
+        if answer is not None:
             answers[address] = answer
 
     tasks = [asyncio.create_task(collect(address)) for address in dict.fromkeys(addresses)]
@@ -502,7 +552,8 @@ async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any,
         for next_task in asyncio.as_completed(tasks):
             await next_task
             if answers:
-                for task in (await asyncio.wait(tasks, timeout=STRAGGLER_WAIT_S))[0]:
+                done, _ = await asyncio.wait(tasks, timeout=STRAGGLER_WAIT_S)
+                for task in done:
                     task.result()
                 break
     finally:

@@ -74,6 +74,7 @@ async def open_storage(
     if config.needs_data and not any((config.data_dir / name).exists() for name in DATA_FILES):
         raise refusal_to_start_empty(config)
     await wait_for_space(disk_space, config, tls)
+
     log = _open_log(config)
     with ExitStack() as on_failure:
         on_failure.callback(log.abandon)  # the disk may be full
@@ -82,6 +83,7 @@ async def open_storage(
         timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
         connection, store = open_store(log, timers, after_crash=not is_verified)
         on_failure.pop_all()
+
     storage = Storage(log, store, connection, files, disk_space, is_verified)
     try:
         with closing(store):

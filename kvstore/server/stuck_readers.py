@@ -27,11 +27,12 @@ _RETRY_S: Final = 30.0
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
-    """Run until cancelled."""
+    """Move to a copy of `state_db` whenever a reader makes its WAL grow too large, until cancelled."""
     store = node.store
     wal = Path(f"{state_db}-wal")
 
     def move_to_copy(_now: float) -> str | None:
+        """Return the error message if copying fails, and otherwise None."""
         copy = clear_scratch_file(state_db)
         if node.replica.is_quarantined or store.phase not in WRITABLE_PHASES:
             return None  # the WAL goes on growing, so the next check tries again
@@ -42,6 +43,7 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         except sqlite3.Error as error:
             clear_scratch_file(state_db)
             return str(error)
+
         copy.chmod(0o600)
         replace_state(store, store.key_index, new=copy, state_db=state_db)
         logger.warning("another program is holding state.db; continuing in a copy")
@@ -58,6 +60,7 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
             continue
         if not store.is_checkpoint_blocked:  # the WAL also grows while checkpoints wait for a stalled disk
             continue
+
         problem: str | None = "there is no room for a copy"
         if store.used_pages_bytes() < disk_space.available_bytes:
             node.set_impairment(Impairment.COPYING_STATE, "it is moving to a copy of its state")

@@ -76,7 +76,8 @@ class Supervisor:
         """Run tasks for the duration of the block, and then cancel them, the last one first."""
         async with AsyncExitStack() as tasks:
             for name, work in work_by_name.items():
-                tasks.push_async_callback(cancel_and_wait, self.spawn(work, name=name))
+                task = self.spawn(work, name=name)
+                tasks.push_async_callback(cancel_and_wait, task)
             yield
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:

@@ -32,21 +32,31 @@ class NodeTls(Collector):
 
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
-        self.client = (
-            TlsCredentials(config.client_tls, check_own_names=self._check_advertised_hosts)
-            if config.client_tls
-            else None
-        )
+        self.client = self._load_client_credentials()
+        self.peer = self._load_peer_credentials()
+        ports = {"client": self.client, "peer": self.peer}
+        self._by_port = {port: tls for port, tls in ports.items() if tls}
+
+    def _load_client_credentials(self) -> TlsCredentials | None:
+        if self._config.client_tls is None:
+            return None
+        return TlsCredentials(self._config.client_tls, check_own_names=self._check_advertised_hosts)
+
+    def _load_peer_credentials(self) -> TlsCredentials | None:
+        config = self._config
+        if config.peer_tls is None:
+            return None
         # A peer certificate must name this node's id or, if it names no id, the host of this node's peer address.
-        check_peer = partial(
-            Certificate.node_mismatch_reason, node_id=config.node_id, addresses=[str(config.advertise_peer)]
-        )
-        self.peer = TlsCredentials(config.peer_tls, check_own_names=check_peer) if config.peer_tls else None
+        addresses = [str(config.advertise_peer)]
+        check_names = partial(Certificate.node_mismatch_reason, node_id=config.node_id, addresses=addresses)
+        credentials = TlsCredentials(config.peer_tls, check_own_names=check_names)
+
         # `TlsCredentials` only logs a warning if `check_own_names` fails, which is enough for a wrong host. A wrong
         # node id must be an error, so repeat the check without addresses, which skips the comparison of hosts.
-        if self.peer and (problem := self.peer.current.certificate.node_mismatch_reason(config.node_id, addresses=())):
-            raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
-        self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}
+        problem = credentials.current.certificate.node_mismatch_reason(config.node_id, addresses=())
+        if problem:
+            raise TlsConfigError(f"{credentials.config.cert_file}: {problem}")
+        return credentials
 
     def credentials_for(self, address: Address) -> TlsCredentials | None:
         """Return the credentials for a client or metrics address, or None if it is to use plaintext."""
@@ -54,7 +64,8 @@ class NodeTls(Collector):
 
     async def watch(self) -> None:
         """Reload changed files and warn about expiring certificates and optional TLS, until cancelled."""
-        await asyncio.gather(*(tls.watch() for tls in self._by_port.values()), self._warn_while_optional())
+        watchers = [tls.watch() for tls in self._by_port.values()]
+        await asyncio.gather(*watchers, self._warn_while_optional())
 
     async def _warn_while_optional(self) -> None:
         while self.peer and self.peer.config.accepts_plaintext:
@@ -74,10 +85,12 @@ class NodeTls(Collector):
         failures = CounterMetricFamily(
             "kvstore_tls_handshake_failures_total", "Incoming TLS handshakes that failed.", labels=["port"]
         )
+
         for port, tls in self._by_port.items():
             expiry.add_metric([port, "node"], tls.current.certificate.not_after.timestamp())
             if authorities := tls.current.intermediates + tls.current.authorities:
-                expiry.add_metric([port, "ca"], min(authority.not_after for authority in authorities).timestamp())
+                first_expiry = min(authority.not_after for authority in authorities)
+                expiry.add_metric([port, "ca"], first_expiry.timestamp())
             reload_failed.add_metric([port], tls.reload_error is not None)
             failures.add_metric([port], tls.handshake_failures)
         yield from (expiry, reload_failed, failures)
@@ -85,4 +98,7 @@ class NodeTls(Collector):
     def _check_advertised_hosts(self, certificate: Certificate) -> str | None:
         """Return why the certificate does not match the advertised HTTPS client URLs, or None if it does."""
         urls = [url for url in self._config.advertise_client.split(",") if url.startswith("https://")]
-        return certificate.host_mismatch_reason([urlsplit(url).hostname or "" for url in urls]) if urls else None
+        if not urls:
+            return None
+        hosts = [urlsplit(url).hostname or "" for url in urls]
+        return certificate.host_mismatch_reason(hosts)

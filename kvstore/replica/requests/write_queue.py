@@ -94,7 +94,7 @@ class WriteQueue:
         self.request_count += sum(write.request_count for write in writes)
 
     def due_at(self, *, in_flight: int, round_trip_s: float, is_log_syncing: bool = False) -> float:
-        """Return when to take a batch while `in_flight` requests of earlier batches are under way; -inf is now.
+        """Return when to take a batch while `in_flight` earlier requests are under way; -inf means at once.
 
         Args:
             is_log_syncing: If true, a batch that is taken now would only wait for the next sync, so it may grow.

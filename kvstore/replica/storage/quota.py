@@ -9,7 +9,7 @@ past writes. Two kinds of rows do not count against the quota, until all rows to
 The room between the quota and twice the quota is the *reserve*. The `Pressure` says how much of the reserve is taken,
 and so how urgent garbage collection is.
 
-The key index's quota bounds memory and cannot be exceeded, so history must be discarded before that quota is reached.
+The key index's quota bounds memory, so its reserve lies below the quota, and history is discarded earlier.
 
 Replicas collect garbage at their own pace and may have different quotas, so they cannot each check a quota when they
 apply a command. Instead, the leader writes its remaining room into each batch. `kvstore.state.alarms` charges the

@@ -14,13 +14,14 @@ export class TooLarge extends Error {}
 /** POST the requests to /v3/`path` and return the response. Throws the server's error message. */
 async function post(path, requests, signal) {
   const token = sessionStorage.getItem("token");
+  const headers = {};
+  if (token) headers.Authorization = token;
+  // Lease and auth calls need a leader. The "hasleader" header makes them fail rather than time out if there is none.
+  if (/^(lease|auth)\//.test(path)) headers["Grpc-Metadata-hasleader"] = "true";
+
   const response = await fetch(`../v3/${path}`, {
     method: "POST",
-    // Lease and auth calls need a leader. The "hasleader" header makes them fail rather than time out if there is none.
-    headers: {
-      ...(token && { Authorization: token }),
-      ...(/^(lease|auth)\//.test(path) && { "Grpc-Metadata-hasleader": "true" }),
-    },
+    headers,
     body: requests.map(request => JSON.stringify(request)).join("\n"),
     signal,
   });
@@ -47,13 +48,15 @@ export async function range(keyRange, options, signal) {
 
 /** Return the pair of one key, or undefined. */
 export async function readKey(key, options, signal) {
-  return (await range([key, ""], options, signal)).pairs[0];
+  const { pairs } = await range([key, ""], options, signal);
+  return pairs[0];
 }
 
 /** Return the time and the author of a pair's last change, as far as they are known. */
 export async function stampOf({ key, mod_revision }, signal) {
   const request = { changes: [{ key: btoa(key), revision: mod_revision }], serializable: true };
-  const [{ time_ms, author }] = (await call("history/stamps", request, signal)).stamps;
+  const { stamps } = await call("history/stamps", request, signal);
+  const { time_ms, author } = stamps[0];
   return [time_ms && new Date(Number(time_ms)).toISOString(), author].filter(Boolean);
 }
 
@@ -84,10 +87,18 @@ export async function* deletions(keyRange, signal, start_revision = 1) {
 async function* watchResponses(requests, bytesPerSecondMax, signal) {
   const response = await post("watch", requests, signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let partialLine = "", bytes = 0, since = performance.now();
+  let partialLine = "";
+  let bytes = 0;
+  let countedSince = performance.now();
   try {
-    for (let chunk; !(chunk = await reader.read()).done; ) {
-      if (performance.now() - since > 1000) [bytes, since] = [0, performance.now()];
+    while (true) {
+      const chunk = await reader.read();
+      if (chunk.done) break;
+      if (performance.now() - countedSince > 1000) {
+        bytes = 0;
+        countedSince = performance.now();
+      }
+
       const lines = (partialLine + chunk.value).split("\n");
       partialLine = lines.pop();
       for (const line of lines) {
@@ -97,9 +108,11 @@ async function* watchResponses(requests, bytesPerSecondMax, signal) {
         const events = (result.events ?? []).map(({ kv, type }) => ({ ...decodePair(kv), isDelete: type === "DELETE" }));
         yield { created: result.created, events };
       }
+
       bytes += chunk.value.length;
       // Let a response of up to 4 MiB finish, so that a busy prefix still shows some changes.
-      if (bytes > bytesPerSecondMax && (lines.length || partialLine.length > 4 << 20)) throw new TooLarge();
+      const mayStop = lines.length > 0 || partialLine.length > 4 << 20;
+      if (bytes > bytesPerSecondMax && mayStop) throw new TooLarge();
     }
     throw new Error("the node closed the stream");
   } finally {
@@ -122,7 +135,9 @@ function decodePair(pair) {
 /** Return the first byte string after all those that start with `prefix`. */
 export function prefixEnd(prefix) {
   const stem = prefix.replace(/\xff+$/, "");
-  return stem ? stem.slice(0, -1) + String.fromCharCode(stem.charCodeAt(stem.length - 1) + 1) : END;
+  if (!stem) return END;
+  const lastByte = stem.charCodeAt(stem.length - 1);
+  return stem.slice(0, -1) + String.fromCharCode(lastByte + 1);
 }
 
 /** Clip `ranges` to [from, to). This is needed because the server refuses a range that includes forbidden keys. */
@@ -141,7 +156,9 @@ export async function poll(intervalMs, signal, task, onError) {
     } catch (error) {
       if (!signal.aborted) onError(error);
     }
-    await sleep(Math.min(Math.max(intervalMs, 4 * (performance.now() - started)), 5 * intervalMs));
+    const taskMs = performance.now() - started;
+    const delayMs = Math.max(intervalMs, 4 * taskMs);
+    await sleep(Math.min(delayMs, 5 * intervalMs));
   }
 }
 

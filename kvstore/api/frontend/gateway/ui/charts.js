@@ -21,6 +21,7 @@ export async function updateCharts(revision, revisionAt) {
   if (lastReading) points.push(difference(lastReading, reading));
   lastReading = reading;
   points = points.filter(point => reading.at - point.at <= WINDOW_S.max * 1000);
+
   render("charts",
     chart("Writes", "whole cluster", [{ field: "writes", unit: "revisions/s", tone: "good" }]),
     chart("Requests", "this node", [{ field: "requests", unit: "requests/s", tone: "accent" }]),
@@ -66,7 +67,8 @@ export function quantile(fraction, buckets) {
   const index = buckets.findIndex(([, count]) => count >= rank);
   const [lower, below] = buckets[index - 1] ?? [0, 0];
   const [upper, count] = buckets[index];
-  return upper === Infinity ? lower : lower + ((upper - lower) * (rank - below)) / (count - below);
+  if (upper === Infinity) return lower;
+  return lower + ((upper - lower) * (rank - below)) / (count - below);
 }
 
 /** Draw one chart. Each series names a `field` of the points, its `unit`, and its color class (`tone`). */
@@ -78,10 +80,12 @@ function chart(title, scope, series) {
   const windowS = Math.ceil(Math.max(WINDOW_S.min, ...points.map(ageS)));
   const x = point => PLOT.right - ((PLOT.right - PLOT.left) * ageS(point)) / windowS;
   const y = value => PLOT.bottom - ((PLOT.bottom - PLOT.top) * value) / top;
+
   // An SVG path that restarts (M) after each gap. The zero-length "h0" makes a lone point visible.
   const trace = field => points.map((point, index) => {
     if (isNaN(point[field])) return "";
-    return `${isNaN(points[index - 1]?.[field]) ? "M" : "L"}${x(point)} ${y(point[field])}h0`;
+    const followsGap = isNaN(points[index - 1]?.[field]);
+    return `${followsGap ? "M" : "L"}${x(point)} ${y(point[field])}h0`;
   }).join("");
 
   return element("section", { class: "card chart" },

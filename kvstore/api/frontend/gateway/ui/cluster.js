@@ -46,9 +46,11 @@ function healthBanner(voters, hasLeader) {
   const quorum = Math.floor(voters.length / 2) + 1;
   const down = voters.filter(({ details }) => !(hasLeader ? details?.is_reachable : details?.is_connected));
   const up = voters.length - down.length;
-  const summary = `${up} of ${plural(voters.length, "voter")} ${hasLeader ? "responding" : "reachable from this node"}`
-    + `; a quorum is ${quorum}.${down.length ? ` Missing: ${listNames(down)}.` : ""}`;
+  const state = hasLeader ? "responding" : "reachable from this node";
+  const missing = down.length ? ` Missing: ${listNames(down)}.` : "";
+  const summary = `${up} of ${plural(voters.length, "voter")} ${state}; a quorum is ${quorum}.${missing}`;
   const outage = "Writes and linearizable reads fail here, and the keys shown may be stale.";
+
   if (up < quorum) {
     return banner("bad", "No quorum", `${summary} ${outage} Restart or reconnect ${plural(quorum - up, "voter")}. `
       + "If only this node is cut off, the others may still be serving.");
@@ -64,7 +66,8 @@ function healthBanner(voters, hasLeader) {
 
 function upgradeBanners(members) {
   const supported = member => member.details?.supported_version ?? 0;
-  const current = members[0]?.details?.cluster_version, newest = Math.max(...members.map(supported));
+  const current = members[0]?.details?.cluster_version;
+  const newest = Math.max(...members.map(supported));
   if (!(newest > current)) return [];
   const others = members.filter(member => member.name && supported(member) < newest);
   const first = others.length ? `Once the new release is running on ${listNames(others)} too,` : "Once you trust the new release,";
@@ -81,13 +84,13 @@ function memberRow(member, isThisNode, hasLeader) {
   const isLeader = hasLeader && roleOf(member) === "LEADER";
   const role = isVoter(member) ? "voter" : `${roleOf(member).toLowerCase()}, no vote`;
   const url = member.clientURLs?.[0] ?? "–";
+  const hasLag = hasLeader && !isLeader && member.details.lag_slots !== undefined;
   return [
     [element("b", {}, nameOf(member)), isThisNode && muted(" this node")],
     member.ID,
     isLeader ? badge("accent", "leader") : badge("neutral", role),
     statusBadge(member, hasLeader),
-    hasLeader && !isLeader && member.details.lag_slots !== undefined
-      ? plural(member.details.lag_slots, "entry", "entries") : "–",
+    hasLag ? plural(member.details.lag_slots, "entry", "entries") : "–",
     member.details?.release ?? "–",
     element("a", { href: /^https?:\/\//.test(url) && `${url}/ui/` }, element("code", {}, url)),
     element("code", {}, member.peerURLs?.[0] ?? "–"),

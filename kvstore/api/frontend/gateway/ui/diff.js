@@ -5,15 +5,20 @@ const LINE_PAIRS_MAX = 4_000_000; // beyond this, all lines between the first an
 
 /** Return the lines of a unified diff. Each starts with "-", "+" or " ", and null stands for omitted, equal lines. */
 export function diffLines(before, after) {
-  const olds = before.split("\n"), news = after.split("\n"), shorter = Math.min(olds.length, news.length);
-  let head = 0, tail = 0;
+  const olds = before.split("\n");
+  const news = after.split("\n");
+  const shorter = Math.min(olds.length, news.length);
+  let head = 0; // the number of equal lines at the start
+  let tail = 0; // the number of equal lines at the end
   while (head < shorter && olds[head] === news[head]) head++;
   while (head + tail < shorter && olds.at(-1 - tail) === news.at(-1 - tail)) tail++;
+
   const lines = [
     ...marked(" ", olds.slice(0, head)),
     ...align(olds.slice(head, olds.length - tail), news.slice(head, news.length - tail)),
     ...marked(" ", olds.slice(olds.length - tail)),
   ];
+
   const isNearChange = index =>
     lines.slice(Math.max(0, index - CONTEXT_LINES), index + CONTEXT_LINES + 1).some(line => line[0] !== " ");
   return lines
@@ -26,22 +31,31 @@ const marked = (sign, lines) => lines.map(line => sign + line);
 /** Mark the lines outside a longest common subsequence as removed or added. */
 function align(olds, news) {
   if (olds.length * news.length > LINE_PAIRS_MAX) return [...marked("-", olds), ...marked("+", news)];
-  const width = news.length + 1, lengths = new Uint16Array((olds.length + 1) * width);
-  const common = (i, j) => lengths[i * width + j]; // of `olds` from i on and `news` from j on
+  const width = news.length + 1;
+  const lengths = new Uint16Array((olds.length + 1) * width);
+  // The length of the longest common subsequence of `olds.slice(i)` and `news.slice(j)`.
+  const common = (i, j) => lengths[i * width + j];
   for (let i = olds.length - 1; i >= 0; i--) {
     for (let j = news.length - 1; j >= 0; j--) {
       lengths[i * width + j] =
         olds[i] === news[j] ? common(i + 1, j + 1) + 1 : Math.max(common(i + 1, j), common(i, j + 1));
     }
   }
+
   const lines = [];
-  let i = 0, j = 0;
+  let i = 0;
+  let j = 0;
   while (i < olds.length && j < news.length) {
     if (olds[i] === news[j]) {
-      lines.push(` ${olds[i++]}`);
+      lines.push(` ${olds[i]}`);
+      i++;
       j++;
+    } else if (common(i + 1, j) >= common(i, j + 1)) {
+      lines.push(`-${olds[i]}`);
+      i++;
     } else {
-      lines.push(common(i + 1, j) >= common(i, j + 1) ? `-${olds[i++]}` : `+${news[j++]}`);
+      lines.push(`+${news[j]}`);
+      j++;
     }
   }
   return [...lines, ...marked("-", olds.slice(i)), ...marked("+", news.slice(j))];

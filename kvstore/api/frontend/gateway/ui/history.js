@@ -31,7 +31,8 @@ export function followHistory(view, signal) {
 /** Walk back through a key's versions, by reading it just before each change. */
 async function describeHistory(view, latest, signal) {
   const parts = [];
-  let revision = view.revision, bytes = 0;
+  let revision = view.revision;
+  let bytes = 0;
   try {
     while (parts.length < VERSIONS_MAX && bytes < HISTORY_BYTES_MAX) {
       const change = await readKey(view.key, { revision }, signal) ?? await lastDeletion(view.key, revision, signal);
@@ -74,8 +75,8 @@ function describeVersion(pair, stamp, latest, signal) {
   const details = `revision ${mod_revision} · ${formatSize(value.length)}${lease ? ` · lease ${hex(lease)}` : ""}`;
   // A rollback leaves keys with a lease alone, and no argument of a command can hold a zero byte.
   const canRestore = mod_revision !== latest?.mod_revision && !lease && !latest?.lease && !key.includes("\0");
-  // `render` reuses an element, with its old event handlers, if its attributes are unchanged. The revision prevents it
-  // from reusing those of another version.
+  // `render` reuses an element, with its old event handlers, if its attributes are unchanged. The `data-revision`
+  // attribute keeps it from reusing the element of another version.
   return element("div", { class: "version", "data-revision": mod_revision },
     element("div", { class: "row" }, element("b", {}, `Version ${version}`), muted(details), downloadButton(pair)),
     note(stamp),
@@ -99,7 +100,8 @@ function downloadButton({ value, mod_revision }) {
 
 function comparison(pair, signal) {
   const summary = element("summary", {}, `Compare with version ${pair.version - 1}`);
-  const body = element("div", {}), details = element("details", {}, summary, body);
+  const body = element("div", {});
+  const details = element("details", {}, summary, body);
   details.addEventListener("toggle", async () => {
     if (!details.open) return;
     try {
@@ -114,7 +116,8 @@ function comparison(pair, signal) {
 
 function describeDifference(before, after) {
   if (before === after) return note("The values are the same.");
-  const lines = diffLines(before, after), tags = { "-": "del", "+": "ins", " ": "span" };
+  const lines = diffLines(before, after);
+  const tags = { "-": "del", "+": "ins", " ": "span" };
   return element("pre", { class: "diff", tabindex: 0 },
     lines.slice(0, DIFF_LINES_MAX).map(line => (line === null ? muted("⋯") : element(tags[line[0]], {}, asText(line)))),
     lines.length > DIFF_LINES_MAX && muted("kv-client diff shows the rest."));

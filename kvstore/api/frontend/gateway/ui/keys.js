@@ -25,10 +25,15 @@ let previews = new Map(); // by key: the revision and the beginning of each valu
  */
 export function openKeys(view, readable, signal) {
   const ranges = intersect(readable, view.prefix, prefixEnd(view.prefix));
-  const showError = id => error => render(id, errorNote(error.message));
+  const showError = error => render("keys", errorNote(error.message));
   renderBreadcrumbs(view.prefix);
-  if (view.deleted) showDeleted(view, ranges, signal).catch(error => signal.aborted || showError("keys")(error));
-  else poll(REFRESH_MS, signal, () => refreshList(view, ranges, signal), showError("keys"));
+  if (view.deleted) {
+    showDeleted(view, ranges, signal).catch(error => {
+      if (!signal.aborted) showError(error);
+    });
+  } else {
+    poll(REFRESH_MS, signal, () => refreshList(view, ranges, signal), showError);
+  }
 
   render("history", note(view.key ? "Loading…" : "Select a key to see its value and earlier versions."));
   if (view.key) followHistory(view, signal);
@@ -54,6 +59,7 @@ async function refreshList(view, ranges, signal) {
   render("key-count", formatInteger(count));
   previews = new Map(entries.map(({ key }) => [key, previews.get(key)]));
   renderList(view, ranges, entries);
+
   // Values can be large, so each is fetched by itself, and only after a change.
   for (const { key, isFolder, mod_revision } of entries.slice(0, PAGE_ROWS)) {
     if (isFolder || previews.get(key)?.mod_revision === mod_revision) continue;
@@ -115,8 +121,10 @@ async function showDeleted(view, ranges, signal) {
     if (!(error instanceof TooLarge)) throw error;
     isComplete = false;
   }
+
   const rows = [];
-  for (const [key, revision] of [...revisions].sort(([, a], [, b]) => Number(b - a))) {
+  const latestFirst = [...revisions].sort(([, a], [, b]) => Number(b - a));
+  for (const [key, revision] of latestFirst) {
     if (await readKey(key, { keys_only: true }, signal)) continue; // it was restored or put again
     if (rows.length === PAGE_ROWS) {
       isComplete = false;
@@ -124,6 +132,7 @@ async function showDeleted(view, ranges, signal) {
     }
     rows.push([link("keys", { ...view, key, revision: "" }, code(key)), revision]);
   }
+
   render("key-count", "deleted");
   render("keys",
     rows.length ? table(["Key", "Deleted in revision"], rows) : note("The history has no deleted key with this prefix."),

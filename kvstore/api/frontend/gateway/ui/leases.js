@@ -33,6 +33,7 @@ async function refresh(view, readable, oversized, signal) {
     leases.push(await describeLease(lease, oversized, signal));
   }
   const live = leases.filter(lease => lease.TTL !== "-1"); // -1: expired meanwhile
+
   const lockPrefixes = new Set(live.flatMap(({ ID, keys = [] }) =>
     keys.filter(key => key.endsWith(`/${hex(ID)}`)).map(key => key.slice(0, -hex(ID).length))));
   const locks = [];
@@ -67,7 +68,8 @@ async function findLeases({ prefix, from }, readable, signal) {
     const limit = SCANNED_KEYS_MAX + 1 - pairs.length;
     if (limit > 0) pairs.push(...(await range(keyRange, { keys_only: true, limit }, signal)).pairs);
   }
-  const byLease = Map.groupBy(pairs.slice(0, SCANNED_KEYS_MAX).filter(pair => pair.lease), pair => pair.lease);
+  const leasedPairs = pairs.slice(0, SCANNED_KEYS_MAX).filter(pair => pair.lease);
+  const byLease = Map.groupBy(leasedPairs, pair => pair.lease);
   const found = [...byLease].map(([ID, attached]) => ({ ID, keys: attached.map(pair => pair.key) }));
   return { found, nextKey: pairs[SCANNED_KEYS_MAX]?.key };
 }

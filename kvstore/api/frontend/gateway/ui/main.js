@@ -47,7 +47,8 @@ function onRefreshError(error) {
 
 function renderIdentity() {
   const hasToken = sessionStorage.getItem("token") !== null;
-  const user = caller.user ? `${caller.user}${hasToken ? "" : " (certificate)"}` : "authentication is off";
+  const suffix = hasToken ? "" : " (certificate)";
+  const user = caller.user ? `${caller.user}${suffix}` : "authentication is off";
   render("identity", `Read-only · ${user}`);
   render("switch-user", hasToken ? "Sign out" : "Switch user");
   byId("switch-user").hidden = !caller.user;
@@ -59,12 +60,14 @@ function openPage() {
   // six connections to a node for all tabs together.
   if (!caller || document.hidden || sessionController.signal.aborted) return;
   pageController = new AbortController();
+
   const [requested, query] = location.hash.slice(1).split("?");
   const name = PAGES.includes(requested) ? requested : "cluster";
   for (const other of PAGES) {
     byId(`${other}-page`).hidden = other !== name;
     document.querySelector(`header a[href="#${other}"]`).ariaCurrent = other === name ? "page" : null;
   }
+
   const parameters = { prefix: "", ...Object.fromEntries(new URLSearchParams(query)) };
   for (const input of document.getElementsByName("prefix")) input.value = escapeBytes(parameters.prefix);
   const readable = (caller.readable ?? []).map(decodeRange);
@@ -79,7 +82,8 @@ async function showLogin(reason) {
   sessionStorage.removeItem("token");
   sessionStorage.removeItem("user");
   for (const id of ["identity", "keys", "history", "changes", "leases"]) render(id); // empties the element
-  byId("content").hidden = byId("switch-user").hidden = true;
+  byId("content").hidden = true;
+  byId("switch-user").hidden = true;
   byId("login").hidden = false;
   byId("login").elements.name.focus();
   render("login-error", reason);

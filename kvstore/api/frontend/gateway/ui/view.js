@@ -25,10 +25,12 @@ const isPresent = value => value !== false && value !== undefined;
 
 /** Set the children of the element `id`. Unchanged nodes stay, and with them the focus and selected text. */
 export function render(id, ...children) {
-  const parent = byId(id), focused = document.activeElement;
+  const parent = byId(id);
+  const focused = document.activeElement;
   patchChildren(parent, element("div", {}, children));
   if (focused?.isConnected === false) { // the focused element was replaced, so focus a link with the same text
-    [...parent.querySelectorAll("a")].find(a => a.textContent === focused.textContent)?.focus({ preventScroll: true });
+    const replacement = [...parent.querySelectorAll("a")].find(a => a.textContent === focused.textContent);
+    replacement?.focus({ preventScroll: true });
   }
 }
 
@@ -72,7 +74,9 @@ export const hex = id => BigInt(id).toString(16);
 
 export function formatSize(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
-  return `${Number((bytes / 1024 ** power).toFixed(1))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const amount = Number((bytes / 1024 ** power).toFixed(1));
+  const unit = ["B", "KiB", "MiB", "GiB", "TiB"][power];
+  return `${amount} ${unit}`;
 }
 
 export function toByteArray(bytes) {

@@ -80,7 +80,7 @@ class LocalReads(Protocol):
     """Answers linearizable reads without a call where it can. An embedded store gives one to its clients."""
 
     def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:
-        """Return what `read` would for one key, if that is known at once, and otherwise False."""
+        """Read one key without waiting. Return None if it does not exist, and False if the caller must use `read`."""
 
     async def read(
         self, keys: Sequence[bytes], ask_node: Callable[[], Awaitable[list[KeyValue | None]]]
@@ -167,7 +167,7 @@ class AsyncClient(Generic[V]):
         )
         self._values = check_codec(values)
         self.prefix = b""
-        """What is added to every key: empty, except in a `namespace`."""
+        """The prefix that is added to every key: empty, except in a `namespace`."""
         self._connections = ConnectionManager(self._context, exactly_once=exactly_once)
         self._dispatcher: Dispatcher = self._connections
         self._local_reads: LocalReads | None = None
@@ -273,7 +273,7 @@ class AsyncClient(Generic[V]):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections and fail the pending calls. Those that wait for a lock leave its queue first."""
+        """Close all connections and fail the pending calls. Calls that wait for a lock leave its queue first."""
         await self._connections.close()
 
     # Reads
@@ -328,15 +328,18 @@ class AsyncClient(Generic[V]):
             return await self._range(key_or_prefix(key, prefix=prefix), revision, serializable, options, timeout)
         if options:
             raise TypeError(f"get() of a single key got an unexpected keyword argument {min(options)!r}")
+
         if revision != 0 or serializable:
             revision, timeout = await self._resolve(revision, timeout)
             kv = await self._run(calls.get(key, revision=revision, serializable=serializable), timeout)
         elif self._local_reads is None:
             kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
-        elif (known := self._try_get(key, timeout)) is not False:
-            kv = known
         else:
-            (kv,) = await self._local_reads.read([key], partial(self._get_from_node, key, timeout))
+            known = self._try_get(key, timeout)
+            if known is not False:
+                return self._decode(known)
+            ask_node = partial(self._get_from_node, key, timeout)
+            (kv,) = await self._local_reads.read([key], ask_node)
         return self._decode(kv)
 
     def _try_get(self, stored_key: bytes, timeout: Duration | None) -> KeyValue | Literal[False] | None:
@@ -368,15 +371,17 @@ class AsyncClient(Generic[V]):
         revision, timeout = await self._resolve(revision, timeout)
         stored_keys = [self._key(key) for key in keys]
         deadline = monotonic() + self._context.timeout_or_default(timeout)
+
         ask_node = partial(self._get_many_from_node, stored_keys, revision, deadline, serializable=serializable)
         if self._local_reads is None or revision or serializable:
             kvs = await ask_node()
         else:
             kvs = await self._local_reads.read(stored_keys, ask_node)
+
         try:
             return [self._decode(kv) for kv in kvs]  # copies each entry at most once
         except UndecodableValue:
-            entries = (kv and calls.strip_namespace(kv, self.prefix) for kv in kvs)
+            entries = (None if kv is None else calls.strip_namespace(kv, self.prefix) for kv in kvs)
             return [None if kv is None else decode_entry(self._values, kv) for kv in entries]
 
     async def _get_many_from_node(
@@ -447,10 +452,16 @@ class AsyncClient(Generic[V]):
         start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
         if isinstance(start, int):
             _check_revision(start)
+            revision = start
+            look_up_start = None
+        else:
+            revision = 0
+            look_up_start = partial(to_revision, self._connections, start, None)
+
         cursor = WatchCursor(
             self._keys(key, prefix=prefix),
-            start_revision=start if isinstance(start, int) else 0,
-            look_up_start=None if isinstance(start, int) else partial(to_revision, self._connections, start, None),
+            start_revision=revision,
+            look_up_start=look_up_start,
             prev_kv=prev_kv,
             puts=puts,
             deletes=deletes,
@@ -497,7 +508,8 @@ class AsyncClient(Generic[V]):
 
         Args:
             lease: A lease, or its id, whose end deletes the key.
-            ttl: Delete the key after this time; None for never. It gets a new lease, which ends with its last key.
+            ttl: Delete the key after this time; None for never. The key gets a new lease, which ends early if no key
+                is attached to it any more.
 
         Raises:
             ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.
@@ -509,7 +521,8 @@ class AsyncClient(Generic[V]):
         raw = encode_value(self._values, value)
         if ttl is not None:
             call = calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
-            return PutResult((await self._run(call, timeout)).revision)
+            txn_result = await self._run(call, timeout)
+            return PutResult(txn_result.revision)
         if lease is not None and to_lease_id(lease):
             return await self._run(calls.put(key, raw, lease=to_lease_id(lease)), timeout)
         result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
@@ -525,7 +538,7 @@ class AsyncClient(Generic[V]):
         atomic: bool = True,
         timeout: Duration | None = None,
     ) -> Plan[V]:
-        """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
+        """Atomically set many keys, as `kv-client import` does. Keys with a lease or the same value are left alone.
 
         The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
         write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
@@ -539,9 +552,13 @@ class AsyncClient(Generic[V]):
         reader = KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
         raw = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
         pruned = None if prune is None else to_bytes(prune)
-        base = None if unchanged_since is None else (await self._resolve(unchanged_since, timeout))[0]
+        base = None
+        if unchanged_since is not None:
+            base, _ = await self._resolve(unchanged_since, timeout)
+
         work = put_many(reader, raw, prune=pruned, unchanged_since=base, dry_run=dry_run, atomic=atomic)
-        return decode_plan(self._values, await self._dispatcher.run_on_loop(work))
+        plan = await self._dispatcher.run_on_loop(work)
+        return decode_plan(self._values, plan)
 
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key, or with `prefix` atomically all keys that start with it.
@@ -585,15 +602,19 @@ class AsyncClient(Generic[V]):
         raw = encode_value(self._values, new)
         old = None if expected is None else encode_value(self._values, expected)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        swap = partial(calls.compare_and_swap, key, new=raw, ttl=ttl)
-        while not (await self._run(swap(old), remaining_s(deadline, monotonic()))).succeeded:
+        while True:
+            swap = calls.compare_and_swap(key, old, raw, ttl)
+            result = await self._run(swap, remaining_s(deadline, monotonic()))
+            if result.succeeded:
+                return True
             if expected is None or has_one_encoding(self._values):
                 return False
+
+            # The key may hold the expected value in another encoding, such as JSON with spaces.
             kv = await self._run(calls.get(key), remaining_s(deadline, monotonic()))
             if kv is None or not holds_value(self._values, kv, expected):
                 return False
             old = kv.value
-        return True
 
     async def update(
         self, key: Text, function: AsyncUpdater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
@@ -642,6 +663,7 @@ class AsyncClient(Generic[V]):
             ttl=ttl,
             keeps_lease=keeps_lease,
         )
+
         has_waited = False
         try:
             while True:
@@ -655,8 +677,10 @@ class AsyncClient(Generic[V]):
                     if can_await and inspect.isawaitable(value):
                         value = await state.await_before_deadline(value)
                     left_s = state.remaining_s()
-                    result = await state.build_txn(raw.txn(), value).commit(timeout=left_s)
-                    if state.record_result(result):
+                    txn = state.build_txn(raw.txn(), value)
+                    result = await txn.commit(timeout=left_s)
+                    is_written = state.record_result(result)
+                    if is_written:
                         return state.new_value
         finally:
             if has_waited:
@@ -690,16 +714,18 @@ class AsyncClient(Generic[V]):
                 if would_overflow:
                     raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
+
             raw = self.namespace(b"", values=BYTES)
             add = partial(_counter.add, by=by, endpoint=endpoint)
             left_s = remaining_s(deadline, monotonic())
-            return int(await raw._update(key, add, ttl, left_s, can_await=False, keeps_lease=True) or 0)
+            stored = await raw._update(key, add, ttl, left_s, can_await=False, keeps_lease=True)
+            return int(stored or 0)
         except (FailedPrecondition, OutOfRange) as error:
             message = f"cannot increment {to_printable(self._key(key))}: {error.message}"
             raise type(error)(code=error.code, message=message, endpoint=error.endpoint) from None
 
     def txn(self) -> "AsyncTransaction[V]":
-        """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""
+        """Start building a transaction: `client.txn().when(...).then(...).commit()`. With asyncio, await `commit`."""
         return AsyncTransaction(self)
 
     # History
@@ -713,7 +739,7 @@ class AsyncClient(Generic[V]):
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment. Of those up to the last compaction, only the last put of
+            since: Return only the changes after this moment. From before the last compaction, only the last put of
                 each key that still existed is retained.
             timeout: Time limit per request in seconds.
 
@@ -734,7 +760,8 @@ class AsyncClient(Generic[V]):
             OutOfRange: If the moment is compacted or in the future. The message names the available span.
             Unsupported: For a time or a duration, if the server is etcd.
         """
-        return await self._dispatcher.run_on_loop(self._history(b"", timeout, prefix=True).revision_at(moment))
+        history = self._history(b"", timeout, prefix=True)
+        return await self._dispatcher.run_on_loop(history.revision_at(moment))
 
     async def diff(
         self,
@@ -755,7 +782,8 @@ class AsyncClient(Generic[V]):
         Raises:
             OutOfRange: If a moment is in the future, or its values have been compacted, as for `rollback`.
         """
-        return await self._dispatcher.run_on_loop(self._history(key, timeout, prefix=prefix).diff(since, until))
+        history = self._history(key, timeout, prefix=prefix)
+        return await self._dispatcher.run_on_loop(history.diff(since, until))
 
     async def rollback(
         self,
@@ -775,13 +803,13 @@ class AsyncClient(Generic[V]):
         a prefix is refused, and a single key is restored only if compaction kept its value of that moment.
 
         Args:
-            to: The moment whose values to restore; by default, the one before the last change of a key without a lease.
+            to: The moment whose values to restore; by default, just before the last change of a key without a lease.
             prefix: Include all keys that start with `key`.
             changes: Instead of `to`, the revisions to undo, such as `Plan.revisions`. All other changes stay.
             dry_run: Only read, which needs no permission to write.
-            unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
+            unchanged_since: The `base_revision` of a dry run. The call then writes exactly that plan, or nothing.
             atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
-                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one.
+                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one transaction.
             timeout: Time limit per request in seconds.
 
         Raises:
@@ -799,7 +827,8 @@ class AsyncClient(Generic[V]):
             work = history.undo(changes, unchanged_since=unchanged_since, dry_run=dry_run, atomic=atomic)
         else:
             raise ValueError("pass either `to` or `changes`, not both")
-        return decode_plan(self._values, await self._dispatcher.run_on_loop(work))
+        plan = await self._dispatcher.run_on_loop(work)
+        return decode_plan(self._values, plan)
 
     # Leases and coordination
 
@@ -881,7 +910,7 @@ class AsyncClient(Generic[V]):
         """Create a distributed semaphore. The other arguments are those of `lock`.
 
         Args:
-            limit: How many may hold it at once. Each caller waits until fewer than its own `limit` are ahead of it.
+            limit: The number of permits. A caller waits until fewer than its own `limit` callers are ahead of it.
         """
         return AsyncSemaphore(self._connections, name, limit, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
 
@@ -910,9 +939,8 @@ class AsyncClient(Generic[V]):
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
         """
-        return await self._dispatcher.run_on_loop(
-            self._connections.fetch_statuses(self._context.timeout_or_default(timeout))
-        )
+        timeout_s = self._context.timeout_or_default(timeout)
+        return await self._dispatcher.run_on_loop(self._connections.fetch_statuses(timeout_s))
 
     async def members(self, *, serializable: bool = False, timeout: Duration | None = None) -> tuple[Member, ...]:
         """List the cluster members.
@@ -947,7 +975,7 @@ class AsyncClient(Generic[V]):
         return await self._dispatcher.run_on_loop(self._connections.run_unary(call, timeout))
 
     async def _resolve(self, moment: Moment, timeout: Duration | None) -> tuple[int, Duration | None]:
-        """Return the revision of a moment, and what looking it up has left of `timeout`."""
+        """Return the revision of a moment, and the part of `timeout` that remains after the lookup."""
         if isinstance(moment, int):
             _check_revision(moment)
             return moment, timeout
@@ -957,14 +985,16 @@ class AsyncClient(Generic[V]):
 
     async def _commit(self, txn: ClientTransaction[V], timeout: Duration | None) -> TxnResult[V]:
         txn._note_commit()
-        return decode_txn(txn.codec, await self._run(calls.transaction(txn), timeout))
+        result = await self._run(calls.transaction(txn), timeout)
+        return decode_txn(txn.codec, result)
 
     async def _range(
         self, keys: KeyRange, moment: Moment, serializable: bool, options: RangeOptions, timeout: Duration | None
     ) -> RangeResult[V]:
         revision, timeout = await self._resolve(moment, timeout)
         call = calls.range_(keys, self.prefix, revision=revision, serializable=serializable, **options)
-        return decode_range(self._values, await self._run(call, timeout), keys_only=options.get("keys_only", False))
+        result = await self._run(call, timeout)
+        return decode_range(self._values, result, keys_only=options.get("keys_only", False))
 
     def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> History[V]:
         return History(
@@ -993,7 +1023,10 @@ class AsyncNamespace(AsyncClient[V]):
     """The asyncio version of `Namespace`, returned by `AsyncClient.namespace`."""
 
     def __init__(self, client: AsyncClient[Any], prefix: Text, values: Codec[V]) -> None:
-        vars(self).update(vars(client), _parent=client, _values=values, prefix=client.prefix + to_bytes(prefix))
+        vars(self).update(vars(client))  # share the client's connections and settings
+        self._parent = client
+        self._values = values
+        self.prefix = client.prefix + to_bytes(prefix)
 
     async def close(self) -> None:
         """Do nothing: the connections belong to the client."""

@@ -29,7 +29,8 @@ class KvError(Exception):
 
     def __reduce__(self) -> "tuple[partial[KvError], tuple[()], dict[str, object]]":
         """Support pickling despite the keyword-only constructor."""
-        return partial(type(self), code=self.code, message=self.message, endpoint=self.endpoint), (), vars(self)
+        constructor = partial(type(self), code=self.code, message=self.message, endpoint=self.endpoint)
+        return constructor, (), vars(self)
 
 
 class Unavailable(KvError):
@@ -64,7 +65,7 @@ class RetrySessionExpired(UnknownOutcome):
 
 
 class PartlyApplied(UnknownOutcome):
-    """A change in several steps failed after the first.
+    """A change in several steps failed after at least one step was written.
 
     Attributes:
         revisions: The revisions of the steps that are known to be written. `rollback(changes=revisions)` undoes them.

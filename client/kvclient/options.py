@@ -73,10 +73,12 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     if colon:
         options["user"] = name
         options["password"] = password
+
     options.update(overrides)
     if not options.get("user") and "password" not in overrides:
         options.pop("password", None)
-    return os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINTS, options
+    endpoints = os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINTS
+    return endpoints, options
 
 
 def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOptions]:
@@ -87,22 +89,42 @@ def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOpti
     location, _, query = rest.partition("?")
     if "@" in query:
         raise ValueError("the URL is ambiguous; write ? in the password as %3F, and @ in the query as %40")
-    is_unix = scheme.lower() == "unix"
-    credentials, _, hosts = ("", "", location) if is_unix and location.startswith("/") else location.rpartition("@")
-    addresses = [host.strip().removeprefix(f"{scheme}://").removesuffix("/") for host in hosts.split(",")]
-    if not is_unix and any("/" in address for address in addresses):
-        raise ValueError("the URL must have one scheme and no path; for a key prefix, use client.namespace(prefix)")
-    parameters = dict(parse_qsl(query, keep_blank_values=True))
-    if unknown := parameters.keys() - _QUERY_PARAMETERS.keys():
-        raise ValueError(f"unknown URL parameter {min(unknown)!r}; expected one of {', '.join(_QUERY_PARAMETERS)}")
-    options = _parse(parameters, _QUERY_PARAMETERS, overrides)
+
+    credentials, endpoints = _parse_location(scheme, location)
+    options = _parse_query(query, overrides)
     name, colon, password = credentials.partition(":")
     if name:
         options["user"] = unquote(name)
     if colon:
         options["password"] = unquote(password)
     options.update(overrides)
-    return [f"{scheme}://{address}" for address in addresses], options
+    return endpoints, options
+
+
+def _parse_location(scheme: str, location: str) -> tuple[str, list[str]]:
+    """Split `[credentials@]host[,...]` into the credentials and the endpoints, each with the scheme."""
+    is_unix = scheme.lower() == "unix"
+    if is_unix and location.startswith("/"):  # any @ is part of the path
+        credentials = ""
+        hosts = location
+    else:
+        credentials, _, hosts = location.rpartition("@")
+
+    endpoints = []
+    for host in hosts.split(","):
+        address = host.strip().removeprefix(f"{scheme}://").removesuffix("/")
+        if "/" in address and not is_unix:
+            raise ValueError("the URL must have one scheme and no path; for a key prefix, use client.namespace(prefix)")
+        endpoints.append(f"{scheme}://{address}")
+    return credentials, endpoints
+
+
+def _parse_query(query: str, overrides: ClientOptions) -> ClientOptions:
+    parameters = dict(parse_qsl(query, keep_blank_values=True))
+    unknown = parameters.keys() - _QUERY_PARAMETERS.keys()
+    if unknown:
+        raise ValueError(f"unknown URL parameter {min(unknown)!r}; expected one of {', '.join(_QUERY_PARAMETERS)}")
+    return _parse(parameters, _QUERY_PARAMETERS, overrides)
 
 
 def _parse(values: dict[str, str], sources: _Sources, overrides: ClientOptions) -> ClientOptions:

@@ -21,7 +21,9 @@ _DOUBLINGS_MAX: Final = 10  # enough to exceed any patience
 
 def backoff_delay_s(rng: Random, retries: int, patience_s: float = CALLER_PATIENCE_S) -> float:
     """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
-    return rng.uniform(0.5, 1.0) * min(patience_s, BACKOFF_INITIAL_S * 2.0 ** min(retries, _DOUBLINGS_MAX))
+    doubled_s = BACKOFF_INITIAL_S * 2.0 ** min(retries, _DOUBLINGS_MAX)
+    jitter = rng.uniform(0.5, 1.0)
+    return jitter * min(patience_s, doubled_s)
 
 
 def restart_delay_s(rng: Random) -> float:
@@ -57,8 +59,8 @@ class DialBackoff:
     def is_over(self, now: float, *, patience_s: float, endpoint_count: int, is_connected: bool) -> bool:
         """Return whether a request with this patience may dial.
 
-        A request pauses for at least half its patience at each endpoint. The longest interval is one such round, so any
-        number of requests together dial about as often as one of them would.
+        A request pauses for at least half its patience at each endpoint. The longest interval equals one round of such
+        pauses, so any number of requests together dial about as often as a single request would.
         """
         # A sole endpoint may be a balancer that has yet to notice a dead node. Only another dial gets past that node.
         has_no_alternative = endpoint_count == 1 and not is_connected

@@ -44,13 +44,14 @@ class BlockingDispatcher:
     """The `Dispatcher` of a blocking client. Its coroutines block the thread instead of suspending.
 
     Everything that a client creates refers to this object, but the background thread does not. So the connections
-    close when it is garbage collected.
+    close when this object is garbage collected.
     """
 
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
         self._bridge = Bridge(connections)
-        weakref.finalize(self, self._bridge.close, wait=False).atexit = False
+        finalizer = weakref.finalize(self, self._bridge.close, wait=False)
+        finalizer.atexit = False
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return self._bridge.run(coroutine)
@@ -66,7 +67,8 @@ class BlockingDispatcher:
                 return self._bridge.execute(call)
             except StreamUnsupported:
                 pass
-        return self._bridge.run(connections.run_unary(call.to_unary(), remaining_s(call.deadline, monotonic())))
+        left_s = remaining_s(call.deadline, monotonic())
+        return self._bridge.run(connections.run_unary(call.to_unary(), left_s))
 
     def current_caller(self) -> object:
         return threading.get_ident()
@@ -133,7 +135,9 @@ class Bridge:
     def execute(self, call: PendingCall) -> Any:
         """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
         reset_clients_if_forked()
-        waiter = call.future = _Waiter(self, wakes_next=threading.get_ident() != self._main_thread)
+        is_main_thread = threading.get_ident() == self._main_thread
+        waiter = _Waiter(self, wakes_next=not is_main_thread)
+        call.future = waiter
         try:
             with self._lock:
                 loop = self._start()
@@ -156,10 +160,12 @@ class Bridge:
         """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
         reset_clients_if_forked()
         with self._lock:
-            was_closed, self._is_closed = self._is_closed, True
+            was_closed = self._is_closed
+            self._is_closed = True
             if was_closed or self._loop is None or sys.is_finalizing():
                 return
-            closer = self._closer = _Waiter(self, wakes_next=False) if wait else None
+            closer = _Waiter(self, wakes_next=False) if wait else None
+            self._closer = closer
             self._schedule(self._loop.stop)
         if closer is not None:
             closer.wait()
@@ -182,6 +188,7 @@ class Bridge:
             pass  # the loop is closed, and has failed all calls
 
     def _wake_next(self) -> None:
+        """Wake callers until one of them will continue the chain. At the end of the chain, wake the loop."""
         while self._ready:
             try:
                 waiter = self._ready.popleft()
@@ -237,7 +244,7 @@ class Bridge:
             self._tasks[waiter].cancel()
 
     def _start_wakeups(self) -> None:
-        """Start the chain just before the loop waits. A caller that woke earlier would sleep again, for the GIL."""
+        """Start the chain of wakeups just before the loop waits. A caller woken earlier would only block on the GIL."""
         if self.finished:
             self._ready += self.finished
             self.finished.clear()
@@ -251,6 +258,7 @@ class Bridge:
             queue_length = len(self._inbox)
             _sleep(0)
         self._drain_scheduled = False
+
         pipeline = None
         while self._inbox:
             call = self._inbox.popleft()
@@ -266,7 +274,8 @@ class Bridge:
 
     def _abandon(self, call: PendingCall) -> None:
         with suppress(ClientClosed):
-            if pipeline := self._connections.pipeline():
+            pipeline = self._connections.pipeline()
+            if pipeline is not None:
                 pipeline.abandon(call)
 
 
@@ -277,7 +286,8 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def __init__(self, selector: selectors.BaseSelector, *, on_notified: Callable[[], None]) -> None:
         super().__init__(selector)
-        receiver, self._sender = self._sockets = socket.socketpair()
+        self._sockets = socket.socketpair()
+        receiver, self._sender = self._sockets
         for sock in self._sockets:
             sock.setblocking(False)
 
@@ -359,7 +369,8 @@ class _Waiter:
     def wait(self) -> None:
         # A caller with `wakes_next` is neither the main thread nor a greenlet, so it need not wake up to check for
         # signals or forks. -1 means no timeout.
-        while not self.lock.acquire(timeout=-1 if self.wakes_next else _SIGNAL_POLL_S):
+        timeout_s = -1 if self.wakes_next else _SIGNAL_POLL_S
+        while not self.lock.acquire(timeout=timeout_s):
             if self.pid != os.getpid():  # unlike threads, greenlets keep running in a forked child
                 message = "the process forked during the call, which continues in the parent"
                 raise UnknownOutcome(code=Code.CANCELLED, message=message, endpoint="kvclient")
@@ -377,7 +388,8 @@ class _Waiter:
         self.set_result(None)
 
     def result(self) -> Any:
-        error, self.error = self.error, None
+        error = self.error
+        self.error = None
         if error is None:
             return self.value
         try:

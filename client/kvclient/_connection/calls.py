@@ -117,12 +117,15 @@ def range_(
     **options: Unpack[RangeOptions],
 ) -> Call[RangeResult]:
     """Build a Range call, raising TypeError for an unknown option."""
-    if unknown := options.keys() - RangeOptions.__optional_keys__:
+    unknown = options.keys() - RangeOptions.__optional_keys__
+    if unknown:
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.types.RangeOptions")
-    if options.get("limit", 0) < 0:
-        raise ValueError(f"limit must be positive, or 0 for no limit, not {options.get('limit')}")
+    limit = options.get("limit", 0)
+    if limit < 0:
+        raise ValueError(f"limit must be positive, or 0 for no limit, not {limit}")
+
     request = _range_request(key_range)
-    request.limit = options.get("limit", 0)
+    request.limit = limit
     request.revision = revision
     request.keys_only = options.get("keys_only", False)
     request.count_only = options.get("count_only", False)
@@ -221,16 +224,19 @@ def revoke_call(lease_id: int) -> Call[int]:
 def transaction(builder: TransactionBuilder[Any]) -> Call[TxnResult]:
     """Build a Txn call, which counts as a read if it contains only `Get`. Puts with equal TTLs share a lease."""
     namespace = builder.namespace
-    ttl_leases: dict[int, int] = {}
+    ttl_leases: dict[int, int] = {}  # the lease id for each TTL in seconds
 
     def encode(branch: list[Operation[Any]]) -> Iterator[rpc.RequestOp]:
-        for ttl_s in {to_ttl_s(put.ttl) for put in branch if isinstance(put, Put) and put.ttl}:
-            yield grant_operation(ttl_s, ttl_leases.setdefault(ttl_s, new_lease_id()), ends_with_keys=True)
+        ttls_s = {to_ttl_s(put.ttl) for put in branch if isinstance(put, Put) and put.ttl}
+        for ttl_s in ttls_s:
+            lease_id = ttl_leases.setdefault(ttl_s, new_lease_id())
+            yield grant_operation(ttl_s, lease_id, ends_with_keys=True)
         for operation in _add_namespace(branch, namespace):
             yield _encode_operation(builder.codec, ttl_leases, operation)
 
+    comparisons = _add_namespace(builder.comparisons, namespace)
     request = rpc.TxnRequest(
-        compare=map(partial(_encode_comparison, builder.codec), _add_namespace(builder.comparisons, namespace)),
+        compare=[_encode_comparison(builder.codec, comparison) for comparison in comparisons],
         success=encode(builder.success),
         failure=encode(builder.failure),
     )
@@ -310,7 +316,8 @@ def _encode_comparison(codec: Codec[Any], comparison: Comparison) -> rpc.Compare
 def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operation: Operation[Any]) -> rpc.RequestOp:
     match operation:
         case Put(key, value, lease, ttl):
-            lease_id = ttl_leases[ttl_s] if (ttl_s := to_ttl_s(ttl)) else to_lease_id(lease)
+            ttl_s = to_ttl_s(ttl)
+            lease_id = ttl_leases[ttl_s] if ttl_s else to_lease_id(lease)
             put = rpc.PutRequest(key=to_bytes(key), value=encode_value(codec, value), lease=lease_id)
             return rpc.RequestOp(request_put=put)
         case Get(key_range=key_range):
@@ -352,9 +359,11 @@ def _parse_delete(response: rpc.DeleteRangeResponse) -> DeleteResult:
 
 
 def _parse_range(response: rpc.RangeResponse, namespace: bytes) -> RangeResult:
-    kvs = map(parse_key_value, response.kvs)
+    kvs: Iterable[KeyValue] = map(parse_key_value, response.kvs)
+    if namespace:
+        kvs = (strip_namespace(kv, namespace) for kv in kvs)
     return RangeResult(
-        kvs=tuple((strip_namespace(kv, namespace) for kv in kvs) if namespace else kvs),
+        kvs=tuple(kvs),
         count=response.count,
         more=response.more,
         revision=response.header.revision,
@@ -396,7 +405,8 @@ class Scan:
         """Move past `page` and return its keys."""
         if page.more:
             size_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
-            self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, size_bytes)))
+            keys_per_page = len(page.kvs) * PAGE_BYTES // max(1, size_bytes)
+            self._limit = max(1, min(PAGE_KEYS_MAX, keys_per_page))
         self._revision = self._revision or page.revision
         self._pager.advance(page)
         self.next_page_call = self._next_call()

@@ -12,9 +12,9 @@ _CONTENTION_MEMORY_S: Final = 1.0
 class Contention:
     """A client's updates of one key, from their first conflict until the key has been left alone for a second.
 
-    They take turns in arrival order, so that they do not conflict with each other. Against other clients, each read
-    first waits a random part of a window that grows with conflicts. A winner's next update waits too: if it did not,
-    the clients that have just lost would lose again.
+    The updates take turns in arrival order, so that they do not conflict with each other. To avoid conflicts with other
+    clients, an update waits a random time of up to `window_s` before each read, and conflicts widen that window. A
+    client that has just won waits too, or the clients that have just lost would lose again.
     """
 
     def __init__(self) -> None:
@@ -25,4 +25,5 @@ class Contention:
 
     @property
     def is_over(self) -> bool:
+        """Whether no update has had the turn for a while, so that this record can be dropped."""
         return not self.turn.locked() and monotonic() - self.used_at > _CONTENTION_MEMORY_S

@@ -59,7 +59,8 @@ class ClusterIdentity:
         """
         if not cluster_id:
             return
-        old, self.id = self.id, cluster_id
+        old = self.id
+        self.id = cluster_id
         if old not in (0, cluster_id):
             for listener in list(self.id_change_listeners):
                 listener(cluster_change_failure(old=old, new=cluster_id, endpoint=endpoint))
@@ -95,25 +96,31 @@ class ClientContext:
         if refresh_interval_s is not None and not refresh_interval_s > 0:
             raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
         self.refresh_interval_s = refresh_interval_s
+
         self.has_default_endpoints = endpoints is DEFAULT_ENDPOINTS
         urls = split_urls(endpoints)
         self.endpoints = list(parse_endpoints(urls or endpoints))
-        self.uses_tls = bool(self.credentials.ca_cert or self.credentials.cert) or "https" in map(url_scheme, urls)
-        if self.uses_tls and "http" in map(url_scheme, urls):
+        schemes = {url_scheme(url) for url in urls}
+        has_certificates = bool(self.credentials.ca_cert or self.credentials.cert)
+        self.uses_tls = has_certificates or "https" in schemes
+        if self.uses_tls and "http" in schemes:
             raise ValueError(f"http:// endpoints cannot be combined with https:// or certificates: {','.join(urls)}")
         if refresh_interval_s and self.credentials.user and not self.uses_tls:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
+
         self._advertised: set[str] = set()
-        self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         self.shuffles_endpoints = shuffles_endpoints
         self.preferred_endpoint = ""
         self._failover_order: list[str] = []  # updated in place, so that running calls and watches see the change
         self.cluster = ClusterIdentity()
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.is_transient = False
+
+        self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
-        # Leaving a slow login gains little: the next endpoint waits for the same one, and may not know its token yet.
+        # Failing over during a slow login gains little: the call would wait for the same login at the next endpoint,
+        # which may not know the new token yet.
         self.login_wait_s = max(self.connect_timeout_s, self.timeout_s / 2)
         self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
@@ -121,7 +128,7 @@ class ClientContext:
         self.rng = random.Random()  # noqa: S311  # only for spreading load
 
     def reseed(self) -> None:
-        """Draw new random choices, or all children of a process would use one node and retry at the same moments."""
+        """Redo the random choices after a fork. Otherwise all children would use one node, and retry in step."""
         self.rng.seed()
         if self.shuffles_endpoints:
             self._failover_order = []
@@ -143,10 +150,14 @@ class ClientContext:
 
         A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.
         """
-        urls = [url for member in members if not member.is_learner for url in member.client_urls]
+        urls: list[str] = []
+        for member in members:
+            if not member.is_learner:
+                urls += member.client_urls
         advertised = self.allowed_addresses(urls)
         if not advertised:
             return
+
         departed = self._advertised.difference(advertised)
         self._advertised = set(advertised)
         self.set_endpoints(endpoint for endpoint in self.endpoints + advertised if endpoint not in departed)
@@ -155,23 +166,23 @@ class ClientContext:
         """Return the `host:port` of each advertised URL that the client may connect to.
 
         With TLS, each server proves its name in the handshake. Without TLS, an advertised server could be an impostor,
-        so a client that sends a password keeps to its configured endpoints. So does one that has only Unix sockets.
+        so a client that sends a password keeps to its configured endpoints. So does a client with only Unix sockets.
         """
         if all(endpoint.startswith(UNIX_SCHEME) for endpoint in self.endpoints):
             return []
         scheme = "https" if self.uses_tls else "http"
-        addresses = [
-            address for url in urls if url_scheme(url) in (scheme, "") and (address := try_parse_endpoint(url))
-        ]
+        parsed = [try_parse_endpoint(url) for url in urls if url_scheme(url) in (scheme, "")]
+        addresses = [address for address in parsed if address is not None]
         if self.credentials.user and not self.uses_tls:
             return [address for address in addresses if address in self.endpoints]
         return addresses
 
     def stall_timeout_after(self, stalls: int, endpoint: str) -> float:
-        """Return the stall timeout after that many in a row. It doubles each time that all endpoints have had a turn.
+        """Return the stall timeout after `stalls` consecutive stalls. It doubles with each round of the endpoints.
 
         If every server is slower than the timeout, the client would otherwise abandon each attempt before its answer.
-        An `endpoint` that is not one of the client's is a leader's address, from which it can always go back.
+        An `endpoint` outside `endpoints` is a leader's advertised address. It gets the short timeout even if the client
+        has a single endpoint, because the client can fall back to that endpoint.
         """
         rounds = min(stalls // len(self.endpoints), 10)
         timeout_s = self.stall_timeout_s if endpoint in self.endpoints else self._failover_timeout_s

@@ -29,6 +29,14 @@ _CAUSES: Final = {  # each key is a suffix of OpenSSL's name for an error
 }
 
 
+def _absolute_path(path: File) -> str | None:
+    """Make a path absolute, because daemons change their working directory.
+
+    Symlinks are not resolved, because certificate rotation may replace them.
+    """
+    return os.path.abspath(path) if path else None
+
+
 class Credentials:
     """The security arguments of `Client`, which documents them.
 
@@ -51,9 +59,10 @@ class Credentials:
             raise ValueError(f"the user {user!r} was given without a password")
         if password and not user:
             raise ValueError("a password was given without a user")
-        # The paths are made absolute, because daemons change their working directory. Symlinks are not resolved,
-        # because certificate rotation may replace them.
-        self.ca_cert, self.cert, self.key = (os.path.abspath(path) if path else None for path in (ca_cert, cert, key))
+
+        self.ca_cert = _absolute_path(ca_cert)
+        self.cert = _absolute_path(cert)
+        self.key = _absolute_path(key)
         self.user = user
         self.password = password
         self._context: ssl.SSLContext | None = None
@@ -77,9 +86,10 @@ class Credentials:
     def reload_if_changed(self, contents: list[bytes]) -> None:
         """Load the files again if `read_files` has found a change. They are ignored while they are invalid.
 
-        This runs on the event loop, for which a fork waits. Another thread could be inside OpenSSL at a fork.
+        This runs on the event loop, because a fork waits for that thread. Any other could be inside OpenSSL at a fork.
         """
-        previous, self._contents = self._contents, contents
+        previous = self._contents
+        self._contents = contents
         if contents != previous:
             try:
                 self._context = self._load()
@@ -91,6 +101,7 @@ class Credentials:
         context.hostname_checks_common_name = False  # a common name identifies a user, who must not pose as a server
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
         context.set_alpn_protocols(["h2"])
+
         files = f"the CA certificate {self.ca_cert}"
         try:
             if self.ca_cert:
@@ -116,8 +127,11 @@ def explain_tls_error(error: ssl.SSLError) -> str:
         if error.verify_code in _UNKNOWN_ISSUER_CODES:
             return f"the server's certificate is not signed by a trusted CA ({error.verify_message}); pass its CA file"
         return f"the server's certificate is invalid: {error.verify_message}"
+
     reason = getattr(error, "reason", None) or ""
-    known = (cause for name, cause in _CAUSES.items() if reason.endswith(name))
-    return next(
-        known, "invalid PEM data" if "PEM lib" in str(error) else reason.lower().replace("_", " ") or str(error)
-    )
+    for name, cause in _CAUSES.items():
+        if reason.endswith(name):
+            return cause
+    if "PEM lib" in str(error):
+        return "invalid PEM data"
+    return reason.lower().replace("_", " ") or str(error)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
-DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)  # this very object means that the user has named none
+DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)  # compared by identity, to tell that the user has named no endpoint
 DEFAULT_PORT = 2379
 UNIX_SCHEME: Final = "unix://"
 
@@ -36,11 +36,13 @@ def _parse_endpoint(endpoint: str) -> str:
     endpoint = re.sub(r"^\d+=", "", endpoint)  # as in the server's --peers
     if re.fullmatch(r":?[0-9]+", endpoint):  # the resolver would take a number for an IPv4 address
         raise ValueError(f"endpoint {endpoint!r} is not host:port; did you mean localhost:{endpoint.lstrip(':')}?")
+
     scheme, separator, rest = endpoint.partition("://")
     if scheme.lower() == "unix" and separator:
         if not rest:
             raise ValueError(f"endpoint {endpoint!r} has no path; expected one such as unix:///run/kv.sock")
         return UNIX_SCHEME + os.path.abspath(rest)
+
     if "@" in endpoint:  # not quoted, because it may hold a password
         raise ValueError("an endpoint cannot contain a user or a password; pass them separately")
     if re.search(r"[\s;]", endpoint):
@@ -51,14 +53,22 @@ def _parse_endpoint(endpoint: str) -> str:
                 f"endpoint {endpoint!r}: only http://, https:// and unix:// are supported, not {scheme}://"
             )
         endpoint = rest.rstrip("/")
+    return _parse_host_and_port(endpoint)
+
+
+def _parse_host_and_port(endpoint: str) -> str:
+    """Validate `host[:port]`, and add the default port if there is none."""
     host, colon, port = endpoint.rpartition(":")
     if not colon or endpoint.endswith("]"):  # "host", "[::1]"
         host, port = endpoint, str(DEFAULT_PORT)
-    if not host or "/" in endpoint or (":" in host and not host.startswith("[")):
+
+    is_ipv6_without_brackets = ":" in host and not host.startswith("[")
+    if not host or "/" in endpoint or is_ipv6_without_brackets:
         raise ValueError(
             f"endpoint {endpoint!r} is not host:port; an IPv6 address needs brackets: [::1]:{DEFAULT_PORT}"
         )
-    if not (port.isascii() and port.isdigit() and 0 < int(port) <= 65535):
+    is_number = port.isascii() and port.isdigit()
+    if not is_number or not 0 < int(port) <= 65535:
         raise ValueError(f"endpoint {endpoint!r}: the port {port!r} is not between 1 and 65535")
     return f"{host}:{port}"
 
@@ -71,7 +81,8 @@ def split_urls(endpoints: str | Iterable[str]) -> list[str]:
 
 def url_scheme(url: str) -> str:
     """Return the scheme in lower case, or an empty string if there is none."""
-    return url.rpartition("://")[0].lower()
+    scheme, _, _ = url.rpartition("://")
+    return scheme.lower()
 
 
 def split_endpoint(endpoint: str) -> tuple[str, int]:
@@ -85,7 +96,8 @@ def is_host_name(endpoint: str) -> bool:
     if endpoint.startswith(UNIX_SCHEME):
         return False
     try:
-        ipaddress.ip_address(split_endpoint(endpoint)[0])
+        host, _ = split_endpoint(endpoint)
+        ipaddress.ip_address(host)
     except ValueError:
         return True
     return "%" in endpoint  # in a link-local address such as fe80::1%eth0, the interface name needs resolving
@@ -94,8 +106,8 @@ def is_host_name(endpoint: str) -> bool:
 class LeaderHints:
     """Chooses among the leader's advertised addresses, which servers send because connecting there saves a hop.
 
-    One may be unreachable from the client's network or belong to another node, so after a failure it is ignored for a
-    while.
+    An address may be unreachable from the client's network or belong to another node, so after a failure it is ignored
+    for a while.
     """
 
     def __init__(self, endpoints: Sequence[str]) -> None:
@@ -106,7 +118,8 @@ class LeaderHints:
         """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""
         known = [address for address in addresses if address in self._endpoints]
         for address in known or addresses:
-            if address != connected and now >= self._bad_hints.get(address, now):
+            ignored_until = self._bad_hints.get(address, now)
+            if address != connected and now >= ignored_until:
                 return address
         return None
 
@@ -114,4 +127,5 @@ class LeaderHints:
         """Temporarily ignore a leader address that was unreachable or belonged to another node."""
         if len(self._bad_hints) >= BAD_HINTS_MAX:
             self._bad_hints.clear()
-        self._bad_hints[endpoint] = now + (BAD_CONFIGURED_HINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)
+        ttl_s = BAD_CONFIGURED_HINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S
+        self._bad_hints[endpoint] = now + ttl_s

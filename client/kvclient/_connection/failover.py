@@ -31,7 +31,7 @@ WRITE_RETRY_MARGIN_S: Final = 0.05  # a write retried closer to its deadline wou
 
 
 class Request(enum.Enum):
-    """What has failed."""
+    """The kind of request that failed, which determines whether a retry is safe."""
 
     READ = enum.auto()
     WRITE = enum.auto()
@@ -44,7 +44,7 @@ class Request(enum.Enum):
 
 
 class Step(enum.Enum):
-    """What follows a failure."""
+    """The action to take after a failure."""
 
     RETRY = enum.auto()  # on the next endpoint
     FAIL = enum.auto()  # with this failure
@@ -76,7 +76,7 @@ class Failover:
         self._rng = rng
         self._failure_count = 0
         self._most_informative: Failure | None = None
-        self._doubt: Failure | None = None  # of the latest attempt that may have been applied
+        self._doubt: Failure | None = None  # the failure of the latest attempt that may have been applied
 
     @property
     def endpoint(self) -> str:
@@ -111,18 +111,21 @@ class Failover:
             left_s -= WRITE_RETRY_MARGIN_S
             if leaves_write_in_doubt(failure):
                 self._doubt = failure
+
         rounds = self._failure_count // len(self._endpoints)
         step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
         if step is Step.FAIL and is_rejection(failure):  # the endpoint works, so the next request starts there too
             if self._doubt and failure.new_cluster_id:
                 raise failure.as_error(ClusterChangedUnknownOutcome)
             raise to_error(failure)
-        if failure.endpoint in self._endpoints:  # a leader's advertised address need not be
+
+        if failure.endpoint in self._endpoints:  # a leader's advertised address may not be in the list
             self._index = (self._index + 1) % len(self._endpoints)
         if step is Step.RETRY:
             if not rounds:
                 return 0.0
-            return min(backoff_delay_s(self._rng, rounds - 1, patience_s or CALLER_PATIENCE_S), left_s / 2)
+            backoff_s = backoff_delay_s(self._rng, rounds - 1, patience_s or CALLER_PATIENCE_S)
+            return min(backoff_s, left_s / 2)
         if self._doubt:
             raise self._doubt.as_error(UnknownOutcome)
         raise to_error(failure if step is Step.FAIL else self._most_informative)

@@ -82,9 +82,14 @@ _READ_BUFFER_BYTES_MAX: Final = 2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 _STREAM_ID_MAX: Final = 2**31 - 1
-_HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
-    (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
-)
+_HTTP_STATUSES: Final = {
+    b"401": Code.UNAUTHENTICATED,
+    b"404": Code.UNIMPLEMENTED,
+    b"429": Code.UNAVAILABLE,
+    b"502": Code.UNAVAILABLE,
+    b"503": Code.UNAVAILABLE,
+    b"504": Code.UNAVAILABLE,
+}
 
 # hpack logs every header at DEBUG level, which would put authentication tokens into the application's log.
 if logging.getLogger("hpack").level == logging.NOTSET:
@@ -102,7 +107,7 @@ class Stream:
         unsent: Request bytes that wait for flow control.
         is_request_complete: Whether the request ends after `unsent`.
         marks_ahead: The number of marks that the connection had sent before the latest request bytes.
-        advanced_at: The loop time at which a message last came closer to its end, in either direction. It is minus
+        advanced_at: The loop time at which the transfer of a message last made progress, in either direction. Minus
             infinity after a complete response.
     """
 
@@ -152,7 +157,10 @@ class Stream:
         """Send a message without waiting. If the RPC has ended, `read` tells why."""
         if not self._has_ended:
             header = len(message).to_bytes(_MESSAGE_HEADER_BYTES)  # the first byte, 0, means uncompressed
-            self.unsent += (header + message,) if len(message) < FRAME_BYTES_MAX else (header, message)
+            if len(message) < FRAME_BYTES_MAX:
+                self.unsent.append(header + message)
+            else:  # avoid copying a large message
+                self.unsent += (header, message)
             self.is_request_complete = is_last
             self.connection.send(self)
 
@@ -210,6 +218,7 @@ class Stream:
         self._window_used_bytes += flow_controlled_bytes
         if self._window_used_bytes > STREAM_WINDOW_BYTES:
             self.fail(Code.INTERNAL, "the server exceeded the flow control window")
+
         start = 0
         while start < len(data) and not self._has_ended:
             body_start = start + _MESSAGE_HEADER_BYTES - len(self._message_header)
@@ -217,10 +226,13 @@ class Stream:
             if self._message_header[0]:
                 self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
                 return
-            end = body_start + int.from_bytes(self._message_header) - self._message_body.tell()
+
+            missing_bytes = int.from_bytes(self._message_header) - self._message_body.tell()
+            end = body_start + missing_bytes
             self._message_body.write(data[body_start:end])
             if end > len(data):  # the header or the body continues in the next frame
                 break
+
             start = end
             message = self._message_body.getvalue()
             self._message_header = b""
@@ -231,6 +243,7 @@ class Stream:
             else:
                 self._messages.append(message)
                 self._wake_reader()
+
         self.advanced_at = self.connection.loop.time() if self._message_header else -math.inf
         if not self._messages:  # otherwise `read` does this later, so that a slow reader slows the server down
             self._replenish_window()
@@ -307,6 +320,7 @@ class Connection(asyncio.BufferedProtocol):
         self._h2: H2Connection
         self._read_buffer: memoryview
         self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
+
         self._streams: dict[int, Stream] = {}
         self._streams_max = 0
         self.is_draining = False
@@ -318,6 +332,7 @@ class Connection(asyncio.BufferedProtocol):
         self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
         self._bytes_since_mark = 0
+
         # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
         self._probe_timeout_at_s: float | None = None  # the value of `_silent_s` at which the pending probe times out
@@ -427,7 +442,7 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def _peer_port_hint(self) -> str:
-        """A peer port with TLS turns a client away before it can say what it is."""
+        """A suffix for handshake errors. A peer port with TLS rejects a client before it can identify itself."""
         is_client_port = self.endpoint.startswith(UNIX_SCHEME) or self.address[1] == DEFAULT_PORT
         return "" if is_client_port else " (or this may be a peer port, not a client port)"
 
@@ -440,18 +455,21 @@ class Connection(asyncio.BufferedProtocol):
         self._schedule_tick()
         if self.failure is not None or not self.handshake.done():
             return
+
         self._silent_s += LIVENESS_TICK_S
         if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S:
             self.drain()
         elif self._probe_timeout_at_s is None:
             has_reader = any(stream.awaits_data for stream in self._streams.values())
             awaits_data = has_reader or self._bytes_sent_since_receive > 0
-            if self._silent_s >= (PROBE_AFTER_S if awaits_data else IDLE_PROBE_AFTER_S):
+            probe_after_s = PROBE_AFTER_S if awaits_data else IDLE_PROBE_AFTER_S
+            if self._silent_s >= probe_after_s:
                 self._send_probe()
         elif self._silent_s >= self._probe_timeout_at_s:
             self.drain()
+            is_dead = self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S
             for stream in list(self._streams.values()):
-                if stream.is_safe_to_retry or self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S:
+                if stream.is_safe_to_retry or is_dead:
                     stream.fail(Code.UNAVAILABLE, "the server is not responding")
 
     def _send_probe(self) -> None:
@@ -504,15 +522,21 @@ class Connection(asyncio.BufferedProtocol):
         """Send as much of a stream's request as flow control and the socket allow."""
         h2 = self._h2
         unsent = stream.unsent
-        if (h2_stream := h2.streams.get(stream.id)) is None or h2_stream.closed:
+        h2_stream = h2.streams.get(stream.id)
+        if h2_stream is None or h2_stream.closed:
             return  # the server has ended the stream, and that event is about to be handled
-        while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
+
+        while unsent:
+            size = min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)
+            if size <= 0:
+                break
             if self._is_socket_full and len(unsent[0]) > SMALL_MESSAGE_BYTES:
                 break
             if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
                 if self._marks_acknowledged == self._marks_sent:  # an upload begins, and has had no chance to advance
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
+
             chunk = unsent.popleft()
             if len(chunk) > size:
                 view = memoryview(chunk)
@@ -521,6 +545,7 @@ class Connection(asyncio.BufferedProtocol):
             self._bytes_sent_since_receive += len(chunk)
             self._bytes_since_mark += len(chunk)
             stream.marks_ahead = self._marks_sent
+
             is_last = stream.is_request_complete and not unsent
             h2.send_data(stream.id, chunk, end_stream=is_last)
             if is_last:
@@ -562,7 +587,9 @@ class Connection(asyncio.BufferedProtocol):
         self._write(self._h2.data_to_send())
 
     def _write(self, data: bytes) -> None:
-        if data and self.failure is None and self._transport is not None and not self._transport.is_closing():
+        if not data or self.failure is not None:
+            return
+        if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
     # Receiving
@@ -575,8 +602,11 @@ class Connection(asyncio.BufferedProtocol):
         self._probe_timeout_at_s = None
         self._bytes_sent_since_receive = 0
         received = self._read_buffer[: self._unparsed_bytes + nbytes]
-        if not self.handshake.done() and len(received) > _TYPE_OFFSET and received[_TYPE_OFFSET] != _SETTINGS:
-            self.close(*_explain_bad_preface(bytes(received), uses_tls=self._tls is not None))
+
+        is_first_frame = not self.handshake.done() and len(received) > _TYPE_OFFSET
+        if is_first_frame and received[_TYPE_OFFSET] != _SETTINGS:
+            reason, cause = _explain_bad_preface(bytes(received), uses_tls=self._tls is not None)
+            self.close(reason, cause)
         if self.failure is None:
             try:
                 self._receive_frames(received)
@@ -586,29 +616,35 @@ class Connection(asyncio.BufferedProtocol):
     def _receive_frames(self, received: memoryview) -> None:
         """Handle the complete frames, and move the rest to the start of the buffer."""
         start = 0
-        while self.failure is None and (body_start := start + _FRAME_HEADER_BYTES) <= len(received):
-            size_high, size_low, kind, flags, stream_id = _FRAME_HEADER.unpack_from(received, start)
-            if (size := size_high << 16 | size_low) > FRAME_BYTES_MAX:
-                raise ProtocolError(f"frame of {size} bytes")
-            if (end := body_start + size) > len(received):
-                if kind == _DATA and (stream := self._streams.get(stream_id)):
-                    stream.advanced_at = self.loop.time()
+        while self.failure is None:
+            body_start = start + _FRAME_HEADER_BYTES
+            if body_start > len(received):
                 break
+            size_high, size_low, kind, flags, stream_id = _FRAME_HEADER.unpack_from(received, start)
+            size = size_high << 16 | size_low
+            if size > FRAME_BYTES_MAX:
+                raise ProtocolError(f"frame of {size} bytes")
+            end = body_start + size
+            if end > len(received):
+                if kind == _DATA and stream_id in self._streams:
+                    self._streams[stream_id].advanced_at = self.loop.time()
+                break
+
             if kind == _DATA:
                 self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
             elif kind == _SETTINGS and flags & _ACK and self._marks_acknowledged >= _PREFACE_MARKS:
                 self._on_mark_acknowledged()
             elif kind == _GOAWAY and size >= _GOAWAY_DEBUG_DATA.start:
-                payload = bytes(received[body_start:end])
-                detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
-                self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, detail)
+                self._on_goaway(bytes(received[body_start:end]))
             else:
                 for event in self._h2.receive_data(bytes(received[start:end])):
                     self._on_event(event)
                 self._flush()
             start = end
+
         self._unparsed_bytes = len(received) - start
-        if len(received) == len(self._read_buffer) < _READ_BUFFER_BYTES_MAX:
+        was_buffer_full = len(received) == len(self._read_buffer)
+        if was_buffer_full and len(self._read_buffer) < _READ_BUFFER_BYTES_MAX:
             self._read_buffer = memoryview(bytearray(_READ_BUFFER_BYTES_MAX))
         self._read_buffer[: self._unparsed_bytes] = received[start:]
 
@@ -620,19 +656,28 @@ class Connection(asyncio.BufferedProtocol):
             if not size or payload[0] >= size:
                 raise ProtocolError("the padding is longer than its frame")
             payload = payload[1 : size - payload[0]]
+
         self._window_used_bytes += size
         if self._window_used_bytes >= CONNECTION_WINDOW_BYTES // 16:
             self.send_window_update(0, self._window_used_bytes)
             self._window_used_bytes = 0
-        if stream := self._streams.get(stream_id):
+
+        stream = self._streams.get(stream_id)
+        if stream is not None:
             stream.on_data(payload, size)
             if flags & _END_STREAM:
                 stream.fail(Code.UNKNOWN, "the response has no gRPC status")
 
-    def _on_goaway(self, last_stream_id: int, detail: str) -> None:
+    def _on_goaway(self, payload: bytes) -> None:
         """Drain the connection. The server ignores the streams above `last_stream_id` (RFC 9113, section 8.7)."""
-        reason = "the server is closing the connection" + (f": {' '.join(detail.split())}" if detail else "")
-        for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
+        last_stream_id = int.from_bytes(payload[:4]) & _STREAM_ID_MAX
+        detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
+        reason = "the server is closing the connection"
+        if detail:
+            reason += f": {_to_one_line(detail)}"
+
+        ignored_streams = [stream for stream in self._streams.values() if stream.id > last_stream_id]
+        for stream in ignored_streams:
             stream.fail(Code.UNAVAILABLE, reason, maybe_processed=False)
         self.is_draining = True
         if not self._streams:
@@ -656,37 +701,45 @@ class Connection(asyncio.BufferedProtocol):
                 self._on_mark_acknowledged()
 
     def _on_mark_acknowledged(self) -> None:
-        """Every request that comes after the mark has moved closer to the server."""
+        """Record progress for every request that is queued behind the mark."""
         self._marks_acknowledged += 1
         for stream in self._streams.values():
-            if stream.marks_ahead >= self._marks_acknowledged or (stream.unsent and self._is_socket_full):
+            is_behind_mark = stream.marks_ahead >= self._marks_acknowledged
+            waits_for_socket = self._is_socket_full and bool(stream.unsent)
+            if is_behind_mark or waits_for_socket:
                 stream.advanced_at = self.loop.time()
 
     def _on_peer_port(self, setting: int) -> None:
-        """Close the connection. Without TLS, a server is believed only if it is on this machine."""
+        """Close a connection that has reached a peer port. Follow its redirect only on loopback without TLS."""
         assert self._transport is not None
         host, _, *scope = self.address
         caller_port = self._transport.get_extra_info("sockname")[1]
         is_local = self._tls is None and ipaddress.ip_address(host).is_loopback
-        if is_local and (client_port := decode_client_port(setting, caller_port=caller_port)):
-            self.redirect = (self._family, (host, client_port, *scope))
+        if is_local:
+            client_port = decode_client_port(setting, caller_port=caller_port)
+            if client_port:
+                self.redirect = (self._family, (host, client_port, *scope))
         self.close("this is a peer port; use the client address that the node prints when it is ready")
 
     def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
-        if (peer_port := event.changed_settings.get(PEER_PORT_SETTING)) and self._family in _IP_FAMILIES:
+        peer_port = event.changed_settings.get(PEER_PORT_SETTING)
+        if peer_port is not None and self._family in _IP_FAMILIES:
             self._on_peer_port(peer_port.new_value)
             return
         if not self.handshake.done():
             self._streams_max = STREAMS_MAX
             self._handshake_duration_s = self.loop.time() - self.started_at
             self.handshake.set_result(None)
-        if limit := event.changed_settings.get(SettingCodes.MAX_CONCURRENT_STREAMS):
+
+        limit = event.changed_settings.get(SettingCodes.MAX_CONCURRENT_STREAMS)
+        if limit is not None:
             self._streams_max = min(STREAMS_MAX, limit.new_value)
         self._resume_sending()  # the settings may have enlarged the flow control windows
 
     def _resume_sending(self) -> None:
-        for blocked in [stream for stream in self._streams.values() if stream.unsent]:
-            self.send(blocked)
+        blocked_streams = [stream for stream in self._streams.values() if stream.unsent]
+        for stream in blocked_streams:
+            self.send(stream)
 
 
 def _new_http2() -> H2Connection:
@@ -716,15 +769,20 @@ def _parse_failure(trailers: dict[bytes, bytes], endpoint: str) -> Failure:
     status = trailers[b"grpc-status"]
     # The status is cut short because `int` raises an error for a very long string of digits.
     code = to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN
-    message = " ".join(unquote(trailers.get(b"grpc-message", b"")).split())
+    message = _to_one_line(unquote(trailers.get(b"grpc-message", b"")))
     details = ErrorDetails.from_trailer(trailers.get(b"grpc-status-details-bin", b""))
     return Failure(code, message, endpoint, reason=details.reason, new_cluster_id=details.cluster_id)
+
+
+def _to_one_line(text: str) -> str:
+    return " ".join(text.split())
 
 
 def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
     """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
     if uses_tls and reply[_TYPE_OFFSET] == _GOAWAY:  # kvstore explains in this frame why it refuses a certificate
-        return reply[_FRAME_HEADER_BYTES:][_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE
+        payload = reply[_FRAME_HEADER_BYTES:]
+        return payload[_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE
     if reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
         return "the server requires TLS; use https:// and its CA certificate", Cause.TLS_HANDSHAKE
     return "the server does not speak gRPC; check the port", Cause.OTHER
@@ -733,4 +791,6 @@ def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
 def _describe(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return explain_tls_error(error)
-    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+    if isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno)
+    return str(error)

@@ -65,8 +65,10 @@ class ConnectionManager:
         self._pipeline: Pipeline | None = None
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._waits: dict[asyncio.Future[None], Callable[[], None]] = {}  # the end of each, and how to interrupt it
-        self._is_closing = self._closed = False
+        # For each `interrupted_by_close` block: a future that is done when it ends, and a function that interrupts it.
+        self._waits: dict[asyncio.Future[None], Callable[[], None]] = {}
+        self._is_closing = False
+        self._closed = False
         self._binding = _new_lock()  # the loops of several threads may try to take the client at once
         self.contended_keys: dict[bytes, Contention] = {}
         objects_to_reset_after_fork.add(self)
@@ -101,7 +103,8 @@ class ConnectionManager:
         if pool is None or pool.loop is not asyncio.get_running_loop():
             with self._binding:
                 self._leave_closed_loop()
-                pool = self._pool = ConnectionPool(self.context)
+                pool = ConnectionPool(self.context)
+                self._pool = pool
             if self.context.refresh_interval_s is not None:
                 self.spawn(self._refresh_endpoints(self.context.refresh_interval_s))
         return pool
@@ -109,7 +112,9 @@ class ConnectionManager:
     def check_loop(self) -> None:
         """Raise RuntimeError if the client belongs to another event loop than the running one."""
         pool = self._pool
-        if pool is not None and pool.loop is not asyncio.get_running_loop() and not pool.loop.is_closed():
+        if pool is None or pool.loop is asyncio.get_running_loop():
+            return
+        if not pool.loop.is_closed():
             raise RuntimeError(
                 "this AsyncClient is in use on another event loop, so nothing was sent; create one for each loop, or "
                 "share a blocking Client between threads"
@@ -128,18 +133,25 @@ class ConnectionManager:
                 raise ClientClosed
             if not self._exactly_once:
                 return None
-            pipeline = self._pipeline = Pipeline(self.context, self.pool())
+            pipeline = Pipeline(self.context, self.pool())
+            self._pipeline = pipeline
         return pipeline if pipeline.is_supported else None
 
     def can_pipeline(self, call: PendingCall) -> bool:
         """Return whether `call` should try the session stream. Thread-safe."""
         pipeline = self._pipeline
-        if not self._exactly_once or (pipeline is not None and not pipeline.is_supported):
+        if not self._exactly_once:
             return False
-        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES or (call.is_read and self.context.is_transient):
+        if pipeline is not None and not pipeline.is_supported:
             return False
-        # Opening a stream needs a leader, so a serializable read uses one only if it is open.
-        return call.unary_call is None or call.unary_call.needs_leader or (pipeline is not None and pipeline.is_open)
+        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES:
+            return False
+        if call.is_read and self.context.is_transient:
+            return False
+        if call.unary_call is None or call.unary_call.needs_leader:
+            return True
+        # Opening a stream needs a leader, so a serializable read uses the stream only if it is already open.
+        return pipeline is not None and pipeline.is_open
 
     async def run(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool = False) -> T:
         """Execute a key-value call on the session stream if possible, and otherwise with `run_unary`."""
@@ -199,13 +211,15 @@ class ConnectionManager:
             raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
         if call.grants_leases:
             return await self._run_with_separate_grants(call, timeout_s, is_idempotent=is_idempotent)
+
         if not cluster_id and not call.is_read:
             cluster_id = self.context.cluster.id
         timeout_s = self.context.timeout_or_default(timeout_s)
         unary = UnaryCall(
             self.pool(), call, timeout_s, cluster_id=cluster_id, is_idempotent=is_idempotent, patience_s=patience_s
         )
-        return (await unary.run()).result
+        answer = await unary.run()
+        return answer.result
 
     async def grant_lease(
         self, lease_id: int, ttl_s: int, timeout_s: Duration | None, *, ends_with_keys: bool = False
@@ -213,27 +227,34 @@ class ConnectionManager:
         """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
         call = calls.grant_call(ttl_s, lease_id=lease_id, ends_with_keys=ends_with_keys)
         try:
-            return (await self.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
+            lease = await self.run_unary(call, timeout_s, is_idempotent=True)
         except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
             return ttl_s
+        return lease.granted_ttl_s
 
     async def _run_with_separate_grants(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool) -> T:
         """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
         deadline = monotonic() + self.context.timeout_or_default(timeout_s)
         request = cast("TxnRequest", call.request)
-        success = calls.grants(request.success)
-        failure = calls.grants(request.failure)
+        success_leases = calls.grants(request.success)
+        failure_leases = calls.grants(request.failure)
+        leases = success_leases | failure_leases
+
+        def parse(response: TxnResponse) -> tuple[bool, T]:
+            return response.succeeded, call.parse(response)
+
         txn = calls.without_grants_and_counts(request)
-        plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
-        leases = success | failure
-        unused = set[int]()
+        plain = Call(call.method, txn, TxnResponse, parse, is_read=False)
+
+        unused: set[int] = set()
         try:
             for grant in leases.values():
                 left_s = remaining_s(deadline, monotonic())
                 await self.grant_lease(grant.ID, grant.TTL, left_s, ends_with_keys=grant.ends_with_keys)
             left_s = remaining_s(deadline, monotonic())
             succeeded, result = await self.run_unary(plain, left_s, is_idempotent=is_idempotent)
-            unused = leases.keys() - (success if succeeded else failure)
+            used = success_leases if succeeded else failure_leases
+            unused = leases.keys() - used.keys()
         except RequestRejected:
             unused = set(leases)
             raise
@@ -263,7 +284,8 @@ class ConnectionManager:
             while not self._closed:
                 with suppress(KvError):
                     call = calls.members(with_details=False)
-                    self.context.update_endpoints(await self.run_unary(call, None, patience_s=BACKGROUND_PATIENCE_S))
+                    members = await self.run_unary(call, None, patience_s=BACKGROUND_PATIENCE_S)
+                    self.context.update_endpoints(members)
                 await asyncio.sleep(interval_s)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -284,7 +306,7 @@ class ConnectionManager:
 
     @asynccontextmanager
     async def interrupted_by_close(self) -> AsyncIterator[None]:
-        """Let `close` cancel the block while it can still clean up on the server. It then raises `ClientClosed`."""
+        """Let `close` interrupt the block with `ClientClosed`, while the connections are still open for its cleanup."""
         if self._is_closing:
             raise ClientClosed
         task = asyncio.current_task()
@@ -310,17 +332,21 @@ class ConnectionManager:
         """Cancel waits and background tasks, fail pending calls and close all connections."""
         with self._binding:
             self._leave_closed_loop()
+
         self._is_closing = True
         for interrupt in self._waits.values():
             interrupt()
         if self._waits:
             await asyncio.wait(self._waits, timeout=INTERRUPTED_WAIT_S)
+
         self._closed = True
         for task in self._tasks:
             task.cancel()
         while self._tasks:
             await asyncio.wait(self._tasks)
-        pipeline, self._pipeline = self._pipeline, None
+
+        pipeline = self._pipeline
+        self._pipeline = None
         if pipeline is not None:
             await pipeline.close()
         if self._pool is not None:

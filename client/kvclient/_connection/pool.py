@@ -52,18 +52,19 @@ class Channel:
     There is usually one. Another is opened if the existing ones are at their limit of streams or are *draining*, which
     means that they take no new calls and close once their current calls have ended.
 
-    After a failure, the endpoint is dialed again only when its backoff is over. Until then, calls use the connection
-    that there is, or get the same failure at once.
+    After a failure, the endpoint is dialed again only when its backoff is over. Until then, calls use an existing
+    connection, or get the same failure at once.
     """
 
     def __init__(self, endpoint: str, context: ClientContext) -> None:
         self.connections: list[Connection] = []
         self._endpoint = endpoint
-        self._tls = context.credentials if context.uses_tls and not endpoint.startswith(UNIX_SCHEME) else None
+        uses_tls = context.uses_tls and not endpoint.startswith(UNIX_SCHEME)
+        self._tls = context.credentials if uses_tls else None
         self._context = context
         self._backoff = DialBackoff(context.rng)
         self._last_failure: Failure | None = None  # of the latest dial, or of an RPC since then
-        self._suspect: Connection | None = None  # its node was unavailable
+        self._suspect: Connection | None = None  # a connection on which an RPC has failed with UNAVAILABLE
         self._is_default = context.has_default_endpoints and endpoint == DEFAULT_ENDPOINT
         self._dialing: asyncio.Task[Failure | None] | None = None
         self._addresses: list[tuple[int, Any]] = []
@@ -117,7 +118,7 @@ class Channel:
             self._backoff.start_interval(monotonic())
 
     def on_served(self) -> bool:
-        """Forget all failures, and return whether the endpoint had not been known to work."""
+        """Forget all failures, and return whether this is the first success since a dial or a failure."""
         if self._last_failure is None and not self._backoff.is_active:
             return False
         self._backoff.reset()
@@ -130,9 +131,15 @@ class Channel:
         self._is_closed = True
         for connection in self.connections:
             connection.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
-        dialing = [self._dialing] if self._dialing is not None and self._dialing.cancel() else []
-        refreshing = [*self._lookup.cancel(), *self._certificate_files.cancel()]
-        return [*dialing, *refreshing, *(connection.task for connection in self.connections)]
+
+        tasks: list[asyncio.Task[Any]] = []
+        if self._dialing is not None and not self._dialing.done():
+            self._dialing.cancel()
+            tasks.append(self._dialing)
+        tasks += self._lookup.cancel()
+        tasks += self._certificate_files.cancel()
+        tasks += [connection.task for connection in self.connections]
+        return tasks
 
     def _usable(self) -> Connection | None:
         for connection in self.connections:
@@ -209,18 +216,29 @@ class Channel:
         host, port = split_endpoint(self._endpoint)
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
+
+        wait_s = REFRESH_WAIT_S if self._addresses else None
         try:
-            self._addresses = await self._lookup.result(REFRESH_WAIT_S if self._addresses else None) or self._addresses
+            found = await self._lookup.result(wait_s)
+            self._addresses = found or self._addresses
         except OSError:
             if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
                 raise
-        addresses = self._addresses
-        if self._last_address is None:  # spread the clients of a name, within the family that the resolver prefers
-            preferred = [pair for pair in addresses if pair[0] == addresses[0][0]]
-            first = addresses.index(self._context.shuffled(preferred)[0]) if preferred else 0
-            return addresses[first:] + addresses[:first]
-        first = next((index + 1 for index, (_, address) in enumerate(addresses) if address == self._last_address), 0)
-        return addresses[first:] + addresses[:first]
+        first = self._choose_first_address()
+        return self._addresses[first:] + self._addresses[:first]
+
+    def _choose_first_address(self) -> int:
+        """Return the index of the address to dial first."""
+        if self._addresses and self._last_address is None:
+            # Spread the clients of a name over its addresses, within the family that the resolver prefers.
+            preferred_family, _ = self._addresses[0]
+            indexes = [index for index, (family, _) in enumerate(self._addresses) if family == preferred_family]
+            return self._context.shuffled(indexes)[0]
+
+        for index, (_, address) in enumerate(self._addresses):
+            if address == self._last_address:
+                return index + 1
+        return 0
 
     def _failure(self, message: str, cause: Cause = Cause.OTHER) -> Failure:
         return Failure(Code.UNAVAILABLE, message, self._endpoint, maybe_processed=False, cause=cause)
@@ -270,29 +288,31 @@ class ConnectionPool:
             connect_timeout_s = self.context.connect_timeout_s
             login_deadline = min(deadline, monotonic() + self.context.login_wait_s)
         else:
-            patience_s = 0.0  # a question about one endpoint is not answered from memory
+            patience_s = 0.0  # a call to one specific endpoint dials again, rather than report an earlier failure
+
         while True:
             connection = await self._connect(endpoint, connect_timeout_s, deadline=deadline, patience_s=patience_s)
             if isinstance(connection, Failure):
                 return connection
             if self._token is not None:
-                metadata = (*metadata, ("token", self._token)) if self._token else metadata
+                if self._token:
+                    metadata = (*metadata, ("token", self._token))
                 return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
-            if self._login is None or (self._login.done() and monotonic() >= self._next_login_at):
-                stream = connection.open(PATHS["Auth/Authenticate"], REQUIRE_LEADER, is_safe_to_retry=True)
-                self._login = start_task(self._log_in(stream, endpoint))
-            login = self._login  # shared by all calls, and independent of their deadlines
+
+            login = self._shared_login(connection)
             await asyncio.wait([login], timeout=login_deadline - monotonic())
             if not login.done():
                 message = "timed out logging in"
                 return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CONNECT_TIMEOUT)
-            if failure := login.result():
+            failure = login.result()
+            if failure is not None:
                 return replace(failure, maybe_processed=False)
 
     def on_failure(self, stream: Stream, failure: Failure) -> Failure:
         """Note that an RPC has failed. Return `failure`, made retryable if a stale auth token caused it."""
         if self.context.credentials.user and is_stale_token(failure):
-            if dict(stream.metadata).get("token", "") == self._token:
+            rejected_token = dict(stream.metadata).get("token", "")
+            if rejected_token == self._token:
                 self._token = None
             # The server did not act on the request, so a retry is as safe as if it had never been sent.
             return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
@@ -320,8 +340,12 @@ class ConnectionPool:
     async def close(self) -> None:
         """Fail all RPCs and close all connections."""
         self.is_closed = True
-        tasks = [task for channel in self.channels.values() for task in channel.close()]
-        await asyncio.gather(*tasks, *filter(None, [self._login]), return_exceptions=True)
+        tasks = []
+        for channel in self.channels.values():
+            tasks += channel.close()
+        if self._login is not None:
+            tasks.append(self._login)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _connect(
         self, endpoint: str, timeout_s: float, *, deadline: float, patience_s: float | None
@@ -340,6 +364,16 @@ class ConnectionPool:
         if endpoint not in self.channels:
             self.channels[endpoint] = Channel(endpoint, self.context)
         return self.channels[endpoint]
+
+    def _shared_login(self, connection: Connection) -> "asyncio.Task[Failure | None]":
+        """Return the login that all calls share, whatever their deadlines. Start a new login if one is due."""
+        if self._login is not None:
+            is_pausing = monotonic() < self._next_login_at  # after a wrong password
+            if is_pausing or not self._login.done():
+                return self._login
+        stream = connection.open(PATHS["Auth/Authenticate"], REQUIRE_LEADER, is_safe_to_retry=True)
+        self._login = start_task(self._log_in(stream, connection.endpoint))
+        return self._login
 
     async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
         credentials = self.context.credentials
@@ -386,7 +420,8 @@ async def wait_in_ticks(
 def _look_up(endpoint: str) -> list[tuple[int, Any]]:
     getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
     records = getaddrinfo(*split_endpoint(endpoint), socket.AF_UNSPEC, socket.SOCK_STREAM)
-    return list(dict.fromkeys((family, address) for family, *_, address in records))
+    addresses = [(family, address) for family, *_, address in records]
+    return list(dict.fromkeys(addresses))
 
 
 def timeout_header(timeout_s: float) -> tuple[str, str]:

@@ -26,13 +26,17 @@ _PAUSE_TIMEOUT_S: Final = 1.0  # a fork goes ahead even if a background thread i
 def unpatched_by_gevent(module: str, name: str) -> Any:
     """Return an attribute of a standard module as it was before gevent replaced it."""
     monkey = sys.modules.get("gevent.monkey")
-    return monkey.get_original(module, name) if monkey else getattr(importlib.import_module(module), name)
+    if monkey is None:
+        return getattr(importlib.import_module(module), name)
+    return monkey.get_original(module, name)
 
 
 def uses_gevent() -> bool:
     """Return whether gevent has patched this process, so that a blocked caller must yield to other greenlets."""
     monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("socket") or monkey.is_module_patched("threading"))
+    if monkey is None:
+        return False
+    return bool(monkey.is_module_patched("socket") or monkey.is_module_patched("threading"))
 
 
 def start_thread(function: Callable[[], None]) -> None:
@@ -45,7 +49,8 @@ def start_thread(function: Callable[[], None]) -> None:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
         function()
 
-    unpatched_by_gevent("_thread", "start_new_thread")(run, ())
+    start_new_thread = unpatched_by_gevent("_thread", "start_new_thread")
+    start_new_thread(run, ())
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
@@ -53,9 +58,13 @@ async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
+    def resolve(setter: Callable[[Any], object], outcome: object) -> None:
+        if not future.done():  # the caller may have been cancelled
+            setter(outcome)
+
     def report(setter: Callable[[Any], object], outcome: object) -> None:
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(lambda: future.done() or setter(outcome))
+            loop.call_soon_threadsafe(resolve, setter, outcome)
 
     def run() -> None:
         try:
@@ -78,7 +87,7 @@ class Refresher(Generic[T]):
         """Return the outcome of a call, or None after `timeout_s`. The call then goes on, for the next caller."""
         if self._call is None:
             self._call = start_task(run_in_thread(self._function))
-            self._call.add_done_callback(lambda call: call.cancelled() or call.exception())  # it may stay unread
+            self._call.add_done_callback(_mark_exception_retrieved)
         call = self._call
         await asyncio.wait([call], timeout=timeout_s)
         if not call.done():
@@ -88,7 +97,16 @@ class Refresher(Generic[T]):
 
     def cancel(self) -> "list[asyncio.Task[T]]":
         """Abandon the call under way, and return the tasks that will finish shortly."""
-        return [self._call] if self._call is not None and self._call.cancel() else []
+        if self._call is None or self._call.done():
+            return []
+        self._call.cancel()
+        return [self._call]
+
+
+def _mark_exception_retrieved(task: "asyncio.Task[Any]") -> None:
+    """Keep asyncio from logging the exception of a task whose result nobody may ask for."""
+    if not task.cancelled():
+        task.exception()
 
 
 def start_task(coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
@@ -137,6 +155,7 @@ def reset_clients_if_forked() -> None:
         return
     _pid = os.getpid()
     fork_locks.clear()
+
     for descriptor, identity in list(_sockets.values()):
         # Point the descriptor at /dev/null instead of closing it. Otherwise its number could be reused, and the
         # inherited socket object could later close an unrelated file.
@@ -144,7 +163,9 @@ def reset_clients_if_forked() -> None:
             if os.path.samestat(identity, os.fstat(descriptor)):
                 os.dup2(null.fileno(), descriptor, inheritable=False)
     _sockets.clear()
-    _inherited.extend([owner.reset_after_fork() for owner in list(objects_to_reset_after_fork)])
+
+    old_states = [owner.reset_after_fork() for owner in list(objects_to_reset_after_fork)]
+    _inherited.extend(old_states)
 
 
 def _pause_threads() -> None:

@@ -1,4 +1,4 @@
-"""What a failed attempt proves for a retry, and the mapping from gRPC statuses to errors. `failover` acts on that.
+"""Classifies failed attempts, so that `failover` can decide on a retry, and maps gRPC statuses to errors.
 
 The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
 UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing by themselves. etcd's errors are recognized by their
@@ -155,14 +155,18 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
             return 0
         if failure.cause is Cause.CONNECT_TIMEOUT:
             return 1
-        return 3 if failure.maybe_processed or failure.cause is Cause.TLS_HANDSHAKE else 2
+        if not failure.maybe_processed and failure.cause is not Cause.TLS_HANDSHAKE:
+            return 2
+        return 3
 
-    return earlier if earlier is not None and rank(earlier) > rank(later) else later
+    if earlier is not None and rank(earlier) > rank(later):
+        return earlier
+    return later
 
 
 def leaves_write_in_doubt(failure: Failure) -> bool:
     """Return whether a write may be applied: it was sent, and the server has not reported that it refused it."""
-    # The code alone does not prove that: "request timed out" and "leader changed" are also UNAVAILABLE.
+    # The code alone does not prove a refusal: "request timed out" and "leader changed" are also UNAVAILABLE.
     says_unproposed = failure.reason == Reason.NOT_PROPOSED or failure.message.startswith(NO_LEADER)
     is_unproposed = failure.code is Code.UNAVAILABLE and says_unproposed
     return failure.maybe_processed and not is_unproposed and not is_rejection(failure)

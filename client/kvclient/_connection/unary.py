@@ -48,8 +48,12 @@ class UnaryCall(Generic[T]):
         self._deadline = monotonic() + timeout_s
         self._cluster_id = cluster_id
         self._patience_s = patience_s
-        write = Request.IDEMPOTENT_WRITE if is_idempotent else Request.WRITE
-        self._request = Request.READ if call.is_read else write
+        if call.is_read:
+            self._request = Request.READ
+        elif is_idempotent:
+            self._request = Request.IDEMPOTENT_WRITE
+        else:
+            self._request = Request.WRITE
         self._failover = self._context.new_failover()
         self._hedged_attempts: set[asyncio.Task[Answer[T] | Failure]] = set()
         self._streams: set[Stream] = set()  # of the attempts that have not failed
@@ -81,7 +85,7 @@ class UnaryCall(Generic[T]):
         await self._pool.pause(pause_s, self._failover)
 
     def _accept(self, answer: Answer[T]) -> None:
-        """Note which endpoint and which cluster have answered. Raises `ClusterChanged` for a read from another one."""
+        """Note which endpoint and cluster have answered. Raises `ClusterChanged` for a read from the wrong cluster."""
         endpoint = answer.stream.connection.endpoint
         self._failover.move_to(endpoint)
         if self._call.needs_leader:
@@ -96,21 +100,28 @@ class UnaryCall(Generic[T]):
     # Hedging
 
     async def _next_outcome(self) -> Answer[T] | Failure:
-        """Make an attempt at the next endpoint. Return its outcome, or that of an earlier attempt that ends first."""
+        """Start an attempt at the next endpoint. Return the outcome of whichever running attempt ends first."""
         endpoint = self._failover.endpoint
         can_hedge = self._request is not Request.WRITE and len(self._context.endpoints) > 1
         if not can_hedge and not self._hedged_attempts:
             return await self._attempt(endpoint)
+
         self._hedged_attempts.add(asyncio.create_task(self._attempt(endpoint)))
-        finished = await self._wait_for_attempts(self._left_s() / self._failover.untried_count)
+        share_s = self._left_s() / self._failover.untried_count
+        finished = await self._wait_for_attempts(share_s)
         if not finished:
             return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
-        attempt = min(finished, key=lambda attempt: isinstance(attempt.result(), Failure))  # prefers an answer
+
+        answered = [attempt for attempt in finished if not isinstance(attempt.result(), Failure)]
+        attempt = answered[0] if answered else finished.pop()
         self._hedged_attempts.remove(attempt)
         return attempt.result()
 
     async def _wait_for_attempts(self, timeout_s: float) -> "set[asyncio.Task[Answer[T] | Failure]]":
-        """Return the attempts that end first, or none after a timeout that a moving message or a busy loop extends."""
+        """Return the attempts that end first, or an empty set after `timeout_s`.
+
+        The timeout is extended while a large message is making progress, or the event loop is running late.
+        """
         wait_s = timeout_s
         while wait_s > 0:
             await wait_in_ticks(self._hedged_attempts, wait_s, tick_s=LIVENESS_TICK_S)
@@ -118,7 +129,8 @@ class UnaryCall(Generic[T]):
             if finished:
                 return finished
             advanced_at = max((stream.advanced_at for stream in self._streams), default=-math.inf)
-            wait_s = advanced_at + min(self._context.stall_timeout_s, timeout_s) - self._pool.loop.time()
+            stalls_at = advanced_at + min(self._context.stall_timeout_s, timeout_s)
+            wait_s = stalls_at - self._pool.loop.time()
         return set()
 
     async def _cancel_hedged_attempts(self) -> None:

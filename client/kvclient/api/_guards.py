@@ -15,7 +15,7 @@ from kvclient.model.keys import KeyRange
 from kvclient.model.results import KeyValue
 
 PARTS_MAX: Final = 40_000
-"""The comparisons and operations that kvstore takes in one transaction, whatever its flags."""
+"""The most comparisons and operations that kvstore accepts in one transaction, however it is configured."""
 
 # The list lengths of nested transactions add up toward the server's limit, so three levels of this length fit.
 _FAN_OUT: Final = TXN_OPERATIONS_MAX // 4
@@ -75,6 +75,7 @@ class Guards:
             end = start + _FAN_OUT
             nodes.append(_leaf(self._compares[start:end], operations[start:end]))
         nodes += map(_reject_permanent_keys, self._leased_ranges)
+
         # Even a single leaf is nested, because etcd's other members skip the reads of the outermost transaction.
         while True:
             children = [rpc.RequestOp(request_txn=node) for node in nodes]
@@ -88,12 +89,12 @@ class NewKeyGuard:
     """Adds the conditions that a range has gained no permanent key since `revision`.
 
     Call `add_key` for each key of that revision in order, and then `finish`. A *gap* is the range between two
-    neighboring permanent keys. A gap with leased keys gets its own condition; the keys between two such gaps share
-    one, which even a new leased key breaks.
+    neighboring permanent keys. A gap with leased keys gets its own condition. All the keys between two such gaps
+    share one stricter condition, which fails on any put, even of a leased key.
 
     Args:
-        leased_gaps: The starts of the gaps in which leased keys have been seen, to which this adds. The attempts of a
-            plan share the set, because a lock that is free at `revision` may well be taken again before the commit.
+        leased_gaps: The starts of the gaps in which leased keys have been seen; `add_key` extends the set. All attempts
+            of a plan share it, because a lock that is free at `revision` may well be taken again before the commit.
     """
 
     def __init__(self, guards: Guards, keys: KeyRange, revision: int, leased_gaps: set[bytes]) -> None:
@@ -121,6 +122,7 @@ class NewKeyGuard:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._end), self._revision)
 
     def _guard_up_to(self, gap_end: bytes) -> None:
+        """Guard the current gap, which has leased keys, and the unguarded keys before it."""
         if self._unguarded_start < self._gap_start:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._gap_start), self._revision)
         if self._gap_start != gap_end:
@@ -134,7 +136,7 @@ def never_run(txn: rpc.TxnRequest, key: bytes) -> None:
 
 
 def overwritten_keys(response: rpc.TxnResponse) -> Iterator[KeyValue]:
-    """Yield what the puts of a tree of transactions have replaced, if they asked for `prev_kv`."""
+    """Yield the previous version of each key that a tree of transactions overwrote, if its put asked for `prev_kv`."""
     for result in response.responses:
         yield from overwritten_keys(result.response_txn)
         if result.response_put.HasField("prev_kv"):
@@ -150,4 +152,5 @@ def _reject_permanent_keys(keys: KeyRange) -> rpc.TxnRequest:
     # An empty range is compared like one absent key, which has no lease, so it needs a second comparison.
     all_leased = rpc.Compare(key=keys.key, range_end=keys.range_end, target="LEASE", result="NOT_EQUAL", lease=0)
     is_empty = rpc.Compare(key=keys.key, range_end=keys.range_end, target="VERSION", result="EQUAL", version=0)
-    return rpc.TxnRequest(compare=[all_leased], failure=[rpc.RequestOp(request_txn=_leaf([is_empty], []))])
+    reject_unless_empty = rpc.RequestOp(request_txn=_leaf([is_empty], []))
+    return rpc.TxnRequest(compare=[all_leased], failure=[reject_unless_empty])

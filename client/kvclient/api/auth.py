@@ -43,8 +43,10 @@ def _key_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
         raise ValueError("prefix and range_end are mutually exclusive")
     if prefix:
         return key_or_prefix(key, prefix=prefix)
-    # Keys cannot be empty, so a range with an empty start begins at the lowest key, a zero byte.
-    return KeyRange(to_bytes(key) or (b"\0" if range_end else b""), to_bytes(range_end))
+    start = to_bytes(key)
+    if range_end and not start:
+        start = b"\0"  # the lowest key, since keys cannot be empty
+    return KeyRange(start, to_bytes(range_end))
 
 
 class AsyncAuth:
@@ -198,9 +200,8 @@ class AsyncAuth:
             FailedPrecondition: If the role does not exist or lacks the permission.
         """
         start, end = _key_range(key, range_end, prefix=prefix)
-        await self._call(
-            "RoleRevokePermission", rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end), timeout
-        )
+        request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end)
+        await self._call("RoleRevokePermission", request, timeout)
 
     async def _call(self, name: str, request: Message, timeout: Duration | None, *, is_read: bool = False) -> Any:
         _, response_class = message_classes(f"Auth/{name}")

@@ -21,7 +21,9 @@ def _to_url(address: str, connections: ConnectionManager) -> str:
 
 
 def _name_nodes(members: Sequence[Member]) -> str:
-    return ("node " if len(members) == 1 else "nodes ") + ", ".join(str(member.member_id) for member in members)
+    noun = "node" if len(members) == 1 else "nodes"
+    ids = ", ".join(str(member.member_id) for member in members)
+    return f"{noun} {ids}"
 
 
 def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | None:
@@ -31,12 +33,16 @@ def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | Non
     if newest <= current:
         return None
     state = f"an upgrade from cluster version {current} to {newest} is pending, and can still be rolled back"
+
     # A member without a name has never started, and cannot join later with an older release.
     started = [member for member in members if member.name]
+    older = [member for member in started if 0 < member.supported_version < newest]
+    silent = [member for member in started if not member.supported_version]
+
     steps = []
-    if older := [member for member in started if 0 < member.supported_version < newest]:
+    if older:
         steps.append(f"run the new release on {_name_nodes(older)} too")
-    if silent := [member for member in started if not member.supported_version]:
+    if silent:
         steps.append(f"start {_name_nodes(silent)} with the new release")
     if steps:
         return state, f"{' and '.join(steps)}, then run kv-client finalize-upgrade"
@@ -65,7 +71,8 @@ class AsyncCluster:
         """
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
-        return parse_member((await self._change("MemberAdd", request, timeout)).member)
+        response = await self._change("MemberAdd", request, timeout)
+        return parse_member(response.member)
 
     async def promote_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Make a learner a voter.
@@ -120,6 +127,6 @@ class AsyncCluster:
 
     async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
         method = PATHS[f"Cluster/{name}"]
-        (_, response_class) = message_classes(f"Cluster/{name}")
+        _, response_class = message_classes(f"Cluster/{name}")
         call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)

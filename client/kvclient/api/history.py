@@ -1,6 +1,6 @@
 """Looking back and undoing: the changes of a key, the difference between two revisions, and rollback.
 
-All three are built on etcd's reads, watches and transactions, so they need exactly the permissions that those need.
+All three are built on etcd's reads, watches and transactions, and need only the permissions for those requests.
 Only times and authors come from a service that etcd lacks.
 
 Compaction keeps the last put of each key that still exists. The server refuses to read at the revisions of these puts,
@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import groupby
-from typing import Final, Generic, TypeAlias
+from typing import Final, Generic, NamedTuple, TypeAlias
 
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
 from kvproto.methods import PATHS
@@ -67,9 +67,7 @@ def parse_moment(text: str) -> int | datetime | timedelta:
     """Parse a revision, an ISO 8601 time (local without a zone) or a duration such as `1h30m`, or raise ValueError."""
     try:
         if not text.isdecimal():
-            if (parts := _DURATION_PART.findall(text)) and "".join(map("".join, parts)) == text:
-                return timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in parts))
-            return datetime.fromisoformat(text).astimezone(UTC)
+            return _parse_duration_or_time(text)
         if int(text) in range(1, 2**63):
             return int(text)
     except (ValueError, OverflowError):
@@ -77,9 +75,23 @@ def parse_moment(text: str) -> int | datetime | timedelta:
     raise ValueError(f"{text!r} is not a revision, an ISO 8601 time or a duration such as 15m")
 
 
+def _parse_duration_or_time(text: str) -> timedelta | datetime:
+    parts = _DURATION_PART.findall(text)
+    matched_text = "".join(number + unit for number, unit in parts)
+    if parts and matched_text == text:
+        seconds = sum(float(number) * _UNITS_S[unit] for number, unit in parts)
+        return timedelta(seconds=seconds)
+    return datetime.fromisoformat(text).astimezone(UTC)
+
+
+def _parse_if_text(moment: Moment) -> int | datetime | timedelta:
+    return parse_moment(moment) if isinstance(moment, str) else moment
+
+
 async def to_revision(connections: ConnectionManager, moment: Moment, timeout: Duration | None) -> int:
-    """Look up the revision of a time. A revision is returned unchecked, and 0 keeps its meaning."""
-    if isinstance(moment := parse_moment(moment) if isinstance(moment, str) else moment, int):
+    """Look up the revision of a time. A moment that is already a revision, or 0, is returned unchecked."""
+    moment = _parse_if_text(moment)
+    if isinstance(moment, int):
         return moment
     history = History(connections, b"", prefix=True, namespace=b"", values=BYTES, timeout=timeout)
     return await history.revision_at(moment)
@@ -106,7 +118,7 @@ class Change(Event[V]):
 
 @dataclass(frozen=True, slots=True)
 class Diff(Generic[V]):
-    """The `differences`, in key order, between the revisions `since` and `until`. It iterates over them."""
+    """The `differences`, in key order, between the revisions `since` and `until`. Iterating yields the differences."""
 
     since: int
     until: int
@@ -127,6 +139,13 @@ class _State:
     read_revision: int
 
 
+class _Stamp(NamedTuple):
+    """When and by whom a change was made."""
+
+    time_ms: int  # Unix time; 0 if unknown
+    author: str
+
+
 class History(Generic[V]):
     """One call of `Client.history`, `Client.diff` or `Client.rollback`. `timeout` applies to each of its requests."""
 
@@ -143,51 +162,55 @@ class History(Generic[V]):
         self._connections = connections
         self._key = namespace + to_bytes(key)
         self._keys = key_or_prefix(self._key, prefix=prefix)
-        self._name = f"{'keys under' if prefix else 'the key'} '{to_printable(self._key)}'"
+        noun = "keys under" if prefix else "the key"
+        self._name = f"{noun} '{to_printable(self._key)}'"
         self._namespace = namespace
         self._values = values
         self._timeout_s = connections.context.timeout_or_default(timeout)
         self._reader = KeyReader(connections, namespace, self._timeout_s)
-        self._next_revision = 0  # of `next_page`
-        self._last_revision = 0
+        self._next_revision = 0  # where the next page starts
+        self._last_revision = 0  # where the last page ends; 0 before the first page
 
     async def next_page(self, since: Moment | None) -> list[Change[V]] | None:
         """Return the next changes, or None after the last. No stream stays open between pages."""
         events = await self._next_events(since)
         if events is None:
             return None
+        stamps = await self._stamps(events)
+
         changes: list[Change[V]] = []
-        for event, (time_ms, author) in zip(events, await self._stamps(events), strict=True):
+        for event, (time_ms, author) in zip(events, stamps, strict=True):
             time = _EPOCH + time_ms * _MILLISECOND if time_ms else None
             kv = None if event.kv is None else decode_entry(self._values, event.kv)
             changes.append(Change(event.key, event.revision, kv, time=time, author=author))
         return changes
 
-    async def _stamps(self, events: list[Event[bytes]]) -> list[tuple[int, str]]:
-        """Return each event's Unix time in milliseconds, which is 0 if unknown, and its author."""
-        stamps: list[tuple[int, str]] = []
+    async def _stamps(self, events: list[Event[bytes]]) -> list[_Stamp]:
+        """Look up the time and the author of each event, in requests of bounded size."""
+        stamps: list[_Stamp] = []
         while len(stamps) < len(events):
             request = StampListRequest()
             size_bytes = 0
             for event in events[len(stamps) : len(stamps) + _STAMPS_PER_REQUEST]:
-                size_bytes += len(key := self._namespace + event.key)
+                key = self._namespace + event.key
+                size_bytes += len(key)
                 if request.changes and size_bytes > _STAMP_KEY_BYTES:
                     break
                 request.changes.add(key=key, revision=event.revision)
             stamps += await self._list_stamps(request)
         return stamps
 
-    async def _list_stamps(self, request: StampListRequest) -> list[tuple[int, str]]:
+    async def _list_stamps(self, request: StampListRequest) -> list[_Stamp]:
         call = calls.Call(PATHS["History/StampList"], request, StampListResponse, lambda found: found, is_read=True)
         try:
             response = await self._connections.run_unary(call, self._timeout_s)
         except Unsupported:
-            return [(0, "")] * len(request.changes)
-        return [(stamp.time_ms, stamp.author) for stamp in response.stamps]
+            return [_Stamp(time_ms=0, author="")] * len(request.changes)
+        return [_Stamp(stamp.time_ms, stamp.author) for stamp in response.stamps]
 
     async def revision_at(self, moment: Moment) -> int:
         """Return the revision of a moment, which must be available. See `Client.revision_at`."""
-        moment = parse_moment(moment) if isinstance(moment, str) else moment
+        moment = _parse_if_text(moment)
         if isinstance(moment, int) and not isinstance(moment, bool):
             await self._check_available(moment)
             return moment
@@ -215,17 +238,22 @@ class History(Generic[V]):
         return await self._connections.run_unary(call, self._timeout_s)
 
     async def _split_kept_puts(self, moment: Moment, oldest: int) -> tuple[list[Event[bytes]], list[Event[bytes]]]:
-        """Return the puts kept at revision `oldest` that are known to be no later than `moment`, and the others."""
+        """Split the puts that compaction at `oldest` kept: those known to be no later than `moment`, and the rest."""
         puts = await self._kept_puts(oldest)
-        moment = parse_moment(moment) if isinstance(moment, str) else moment
+        moment = _parse_if_text(moment)
         if isinstance(moment, int):
             revision = moment
         else:
-            limit_ms = (await self._look_up_time(moment)).time_ms
-            stamped = zip(puts, await self._stamps(puts), strict=True)
-            revision = max((put.revision for put, (time_ms, _) in stamped if 0 < time_ms <= limit_ms), default=0)
-        count = sum(put.revision <= revision for put in puts)
-        return puts[:count], puts[count:]
+            limit = await self._look_up_time(moment)
+            stamps = await self._stamps(puts)
+            revision = 0
+            for put, stamp in zip(puts, stamps, strict=True):
+                if 0 < stamp.time_ms <= limit.time_ms:
+                    revision = max(revision, put.revision)
+
+        earlier_puts = [put for put in puts if put.revision <= revision]
+        later_puts = [put for put in puts if put.revision > revision]
+        return earlier_puts, later_puts
 
     async def _kept_puts(self, compact_revision: int) -> list[Event[bytes]]:
         """Return the puts that compaction kept, oldest first. A watch does not replay them."""
@@ -242,20 +270,26 @@ class History(Generic[V]):
                 self._next_revision = error.compact_revision + 1
                 _, later_puts = await self._split_kept_puts(since, error.compact_revision)
                 return later_puts
+
         if self._next_revision > self._last_revision:
             return None
         events, self._next_revision = await self._replay(self._next_revision, self._last_revision)
         return events
 
     async def _replay(self, first_revision: int, last_revision: int) -> tuple[list[Event[bytes]], int]:
-        """Return about one page of events, ending between two revisions, and the first revision of the next page."""
+        """Return about one page of events, and the first revision of the next page. No revision spans two pages."""
         cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
         events: list[Event[bytes]] = []
         size_bytes = 0
         deadline = monotonic() + self._timeout_s
+
         async with AsyncWatch[bytes](self._connections, cursor, timeout_s=self._timeout_s) as watch:
             while watch.revision < last_revision:
-                if (event := watch.next_nowait() or await watch.next(timeout=_PROGRESS_POLL_S)) is not None:
+                event = watch.next_nowait()
+                if event is None:
+                    event = await watch.next(timeout=_PROGRESS_POLL_S)
+
+                if event is not None:
                     if event.revision > last_revision:
                         break
                     events.append(event)
@@ -268,18 +302,18 @@ class History(Generic[V]):
                     if monotonic() > deadline:
                         message = f"timed out reading the history after revision {watch.revision}; raise the timeout"
                         raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
-                    await watch._request_progress()  # noqa: SLF001  # only this tells that no event is left
+                    await watch._request_progress()  # noqa: SLF001  # the only way to learn that no event is left
         return events, last_revision + 1
 
     async def diff(self, since: Moment, until: Moment | None) -> Diff[V]:
         """Compare two moments. See `Client.diff`."""
         old = await self._state_at(since)
-        new = await self._state_at(await self._current_revision() if until is None else until)
-        differences = [
-            decode_difference(self._values, item)
-            async for item in pair_up(self._scan(old), self._scan(new))
-            if differs(item)
-        ]
+        if until is None:
+            until = await self._current_revision()
+        new = await self._state_at(until)
+
+        pairs = pair_up(self._scan(old), self._scan(new))
+        differences = [decode_difference(self._values, item) async for item in pairs if differs(item)]
         return Diff(old.revision, new.revision, tuple(differences))
 
     async def rollback(self, to: Moment | None, *, unchanged_since: Moment | None, dry_run: bool, atomic: bool) -> Plan:
@@ -287,7 +321,7 @@ class History(Generic[V]):
         base = await self._base_revision(unchanged_since)
         if to is None:
             to = await self._before_last_change(base)
-        moment = parse_moment(to) if isinstance(to, str) else to
+        moment = _parse_if_text(to)
         target = await self._state_at(moment)
         if target.revision == 1 and not isinstance(moment, int):  # more likely a typo than a wish to delete everything
             message = (
@@ -295,6 +329,7 @@ class History(Generic[V]):
                 f"{self._name}; choose a later time, or roll back to revision 1 if you want that"
             )
             raise OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
+
         planner = Planner(self._reader, partial(self._compare, target=target), self._keys)
         plan = await planner.run(base, dry_run=dry_run, atomic=atomic)
         return replace(plan, to=target.revision)
@@ -317,7 +352,8 @@ class History(Generic[V]):
                     self._require_still_has(effect, item.old)
                 yield item
 
-        return await Planner(self._reader, compare, single_key(keys[0])).run(base, dry_run=dry_run, atomic=atomic)
+        planner = Planner(self._reader, compare, single_key(keys[0]))
+        return await planner.run(base, dry_run=dry_run, atomic=atomic)
 
     async def _net_effects(self, revisions: set[int]) -> list[Difference[bytes]]:
         """Return the keys that `revisions` have changed, in order, each as it was before and after them."""
@@ -327,10 +363,12 @@ class History(Generic[V]):
             before = {kv.key: kv async for kv in self._reader.get_each(keys, revision - 1)}
             for event in events:
                 old = before.get(event.key)
-                if earlier := effects.get(event.key):
+                earlier = effects.get(event.key)
+                if earlier is not None:
                     self._require_still_has(earlier, old)
                     old = earlier.old
                 effects[event.key] = Difference(event.key, old, event.kv)
+
         if revisions and not effects:
             numbers = " or ".join(map(str, sorted(revisions)))
             message = (
@@ -341,7 +379,7 @@ class History(Generic[V]):
         return sorted(filter(differs, effects.values()), key=lambda effect: effect.key)
 
     async def _replay_only(self, revisions: set[int]) -> AsyncIterator[tuple[int, list[Event[bytes]]]]:
-        """Yield each of `revisions` that has events, with these."""
+        """Yield `(revision, events)` for each of `revisions` that has events."""
         if not revisions:
             return
         next_revision = min(revisions)
@@ -350,6 +388,7 @@ class History(Generic[V]):
             raise ValueError(f"the first change has revision 2, not {next_revision}")
         await self._check_available(last_revision)
         await self._check_available(next_revision - 1)
+
         while next_revision <= last_revision:
             page, next_revision = await self._replay(next_revision, last_revision)
             for revision, events in groupby(page, lambda event: event.revision):
@@ -376,29 +415,45 @@ class History(Generic[V]):
         oldest = (await self._span()).oldest_revision
         current = {kv.key: kv async for kv in self._reader.scan(self._keys, base)}
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
-        # The change is the last put or a later delete, unless that put wrote the same value again.
-        for start in sorted({max(last_put - 1, oldest), oldest}, reverse=True):
-            to_restore = {item.key async for item in self._compare(base, _State(start, start)) if _is_restored(item)}
-            last_change = 0
-            next_revision = start + 1
-            while next_revision <= base:
-                events, next_revision = await self._replay(next_revision, base)
-                for event in events:
-                    if event.key in to_restore:
-                        last_change = event.revision
-                        to_restore.remove(event.key)
-                    if _is_restored(Difference(event.key, current.get(event.key), event.kv)):
-                        to_restore.add(event.key)
+
+        # The last change is usually the last put or a later delete, so try a short replay first. If that put only
+        # wrote the same value again, the whole history is needed.
+        before_last_put = max(last_put - 1, oldest)
+        for start in sorted({before_last_put, oldest}, reverse=True):
+            last_change = await self._find_last_change(current, start=start, base=base)
             if last_change:
                 return last_change - 1
+
         if oldest == 1:
             return base
         message = f"no change of {self._name} can be undone: the history up to revision {oldest} has been compacted"
         raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=oldest)
 
+    async def _find_last_change(self, current: dict[bytes, KeyValue], *, start: int, base: int) -> int:
+        """Return the newest revision in (start, base] that a rollback can undo, or 0 if there is none.
+
+        Args:
+            current: The keys at `base`.
+        """
+        pairs = self._compare(base, _State(start, start))
+        # The keys that a rollback would write if it went back to the point that the replay has reached.
+        to_restore = {item.key async for item in pairs if _is_restored(item)}
+
+        last_change = 0
+        next_revision = start + 1
+        while next_revision <= base:
+            events, next_revision = await self._replay(next_revision, base)
+            for event in events:
+                if event.key in to_restore:
+                    last_change = event.revision
+                    to_restore.remove(event.key)
+                if _is_restored(Difference(event.key, current.get(event.key), event.kv)):
+                    to_restore.add(event.key)
+        return last_change
+
     async def _state_at(self, moment: Moment) -> _State:
         """Find a moment, and raise `Compacted` unless the keys of that moment are known exactly."""
-        moment = parse_moment(moment) if isinstance(moment, str) else moment
+        moment = _parse_if_text(moment)
         try:
             revision = await self.revision_at(moment)
         except Compacted as error:
@@ -407,7 +462,8 @@ class History(Generic[V]):
             earlier_puts, _ = await self._split_kept_puts(moment, error.compact_revision)
             if not earlier_puts:
                 raise
-            return _State(moment if isinstance(moment, int) else earlier_puts[0].revision, error.compact_revision)
+            revision = moment if isinstance(moment, int) else earlier_puts[0].revision
+            return _State(revision, error.compact_revision)
         return _State(revision, revision)
 
     def _scan(self, state: _State) -> AsyncIterator[KeyValue]:
@@ -428,13 +484,13 @@ class History(Generic[V]):
             raise _unavailable(f"revision {revision}", span, is_future=is_future, endpoint=error.endpoint) from None
 
     async def _span(self) -> RevisionAtResponse:
+        """Return the oldest readable revision and the current revision, with their times if the server has them."""
         try:
             return await self._look_up(RevisionAtRequest())
         except Unsupported:
             current = await self._current_revision()
-            return RevisionAtResponse(
-                header={"revision": current}, oldest_revision=await self._oldest_revision(current)
-            )
+            oldest = await self._oldest_revision(current)
+            return RevisionAtResponse(header={"revision": current}, oldest_revision=oldest)
 
     async def _oldest_revision(self, current: int) -> int:
         """Find the compacted revision by bisection, because etcd's API reports it only to a watch that fails."""
@@ -459,22 +515,26 @@ class History(Generic[V]):
 
 
 def _is_restored(item: Difference[bytes]) -> bool:
+    """Return whether a rollback writes this key. It leaves keys with a lease alone."""
     return differs(item) and not is_leased(item)
 
 
 def _describe(moment: Moment) -> str:
     """Name a moment in the notation of `parse_moment`."""
-    time = parse_moment(moment) if isinstance(moment, str) else moment
+    time = _parse_if_text(moment)
     if isinstance(time, int):
         return f"revision {time}"
     if isinstance(time, datetime):
         return format_time(time)
+
     text = ""
     rest = abs(time)
     for unit in ("d", "h", "m", "s", "ms"):
         count, rest = divmod(rest, timedelta(seconds=_UNITS_S[unit]))
-        text += f"{count}{unit}" if count else ""
-    return f"the time {text or '0s'} {'from now' if time < timedelta() else 'ago'}"
+        if count:
+            text += f"{count}{unit}"
+    direction = "from now" if time < timedelta() else "ago"
+    return f"the time {text or '0s'} {direction}"
 
 
 def _unavailable(moment: str, span: RevisionAtResponse, *, is_future: bool, endpoint: str) -> OutOfRange:

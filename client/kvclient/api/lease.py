@@ -63,8 +63,8 @@ class Use:
     Attributes:
         caller: The thread or task.
         scope: Cancels an `async with` block.
-        is_released: Whether the holder was released during the block. Another use may have acquired it since.
-        loss: Why it had been lost by then, if it had.
+        is_released: Whether the holder was released during the block. Another use may have acquired the holder since.
+        loss: The error that the block must raise, if the lease was lost before that release or the end of the block.
     """
 
     caller: object
@@ -97,7 +97,8 @@ class AsyncLeaseHolder:
     def is_held(self) -> bool:
         """Whether this is acquired and not known to be lost. Does not contact a server.
 
-        It is False before the lease can expire, and a third of the TTL after a revocation or the deletion of its key.
+        It becomes False before the lease can expire. A revocation of the lease, or a deletion of the holder's key, is
+        noticed within a third of the TTL.
         """
         return self._is_acquired and self._require_keep_alive().is_held
 
@@ -107,12 +108,14 @@ class AsyncLeaseHolder:
         return self._require_keep_alive().lease_id
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
+        """Wait until the lease is lost or released. Return False if `timeout` passes first; None means no limit."""
         self._connections.check_loop()
         try:
             async with asyncio.timeout(to_wait_s(timeout)):
                 keep_alive = self._require_keep_alive()
-                return keep_alive.is_inherited or await keep_alive.stopped.wait()
+                if not keep_alive.is_inherited:
+                    await keep_alive.stopped.wait()
+                return True
         except TimeoutError:
             return False
 
@@ -126,11 +129,15 @@ class AsyncLeaseHolder:
 
     async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         block = self._leave_block(asyncio.current_task())
+        was_cancelled = False
         try:
-            was_cancelled = block.scope is not None and await block.scope.exit(exc_type)
+            if block.scope is not None:
+                was_cancelled = await block.scope.exit(exc_type)
         finally:
             await self._release_after_block(exc_type)
-        if block.loss is not None and (was_cancelled or exc_type is None):
+
+        has_own_exception = exc_type is not None and not was_cancelled
+        if block.loss is not None and not has_own_exception:
             raise block.loss from None
 
     async def _enter_block(self, block: Use) -> None:
@@ -148,7 +155,10 @@ class AsyncLeaseHolder:
         return block
 
     def _find_block(self, caller: object) -> Use:
-        """Return the caller's newest block. A caller that has none is leaving for another, and gets the oldest."""
+        """Return the caller's newest block.
+
+        A caller without a block is exiting a block that another thread or task entered, and gets the oldest block.
+        """
         blocks = self._blocks.copy()
         for block in reversed(blocks):
             if block.caller == caller:
@@ -165,7 +175,7 @@ class AsyncLeaseHolder:
             await self._release()
 
     async def _abandon(self, use: Use) -> None:
-        """Undo what an interrupted `use` has done so far, and nothing that others have."""
+        """Clean up after an interrupted `use`: close its block, and release its lease unless another block needs it."""
         was_open = use in self._blocks
         if was_open:
             self._blocks.remove(use)
@@ -179,7 +189,7 @@ class AsyncLeaseHolder:
         """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
 
         Raises:
-            LeaseLost: If it was lost and has not been released, or a block that lost it is still open.
+            LeaseLost: If the previous lease was lost, and it has not been released or its `with` block is still open.
         """
         await self._take(Use(asyncio.current_task()))
         return True
@@ -192,11 +202,13 @@ class AsyncLeaseHolder:
             if self._is_acquired:
                 await self._release_and_raise_if_lost()
                 return
+
             losses = [block.loss for block in self._blocks.copy() if block.loss is not None]
             if losses:
                 # With a new lease, `is_held` would tell those blocks to go on.
                 await asyncio.sleep(BACKOFF_INITIAL_S)  # lets them end even if the caller retries at once
                 raise copy(losses[0])
+
             self._owner = use
             try:
                 await self._start(use)
@@ -220,9 +232,13 @@ class AsyncLeaseHolder:
             self._is_acquired = False
 
     async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
-        """Revoke the lease of a failed acquisition. Wait only briefly after an interrupt, or until `deadline`."""
+        """Revoke the lease of a failed acquisition.
+
+        After an interrupt, wait only briefly for the revocation. In an outage, wait for it only until `deadline`.
+        """
         is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-        self._require_keep_alive().limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
+        wait_until = deadline if is_outage else math.inf
+        self._require_keep_alive().limit_revocation_wait(type(error), deadline=wait_until)
         await self._release()
 
     async def _release_and_raise_if_lost(self) -> None:
@@ -240,7 +256,7 @@ class AsyncLeaseHolder:
             await self._release()
 
     async def _release(self) -> None:
-        """End the present acquisition, or the attempt at one."""
+        """End the current acquisition, whether it is complete or still in progress."""
         for block in self._blocks.copy():
             if not block.is_released:
                 block.loss = self.loss_error()
@@ -258,7 +274,8 @@ class AsyncLeaseHolder:
         return keep_alive.lease_lost_error() if keep_alive.is_lost else None
 
     async def _start_lease(self) -> KeepAlive:
-        self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        self._keep_alive = keep_alive
         await keep_alive.start(self._timeout_s)
         return keep_alive
 

@@ -11,7 +11,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.history_pb2 import UsageRequest, UsageResponse
@@ -40,6 +40,11 @@ T = TypeVar("T")
 
 def _parse_alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
     return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
+
+
+def _parse_caller_usage(message: Message) -> CallerUsage:
+    values = [getattr(message, field.name) for field in fields(CallerUsage)]
+    return CallerUsage(*values)
 
 
 def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
@@ -71,14 +76,18 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
     """Download a snapshot from the first endpoint that can provide one, and return its size."""
     failover = connections.context.new_failover()
     deadline = monotonic() + connections.context.timeout_s
-    while isinstance(result := await _download_from(connections, failover.endpoint, file, progress), Failure):
-        if failover.untried_count > 1:  # each endpoint is tried once, whatever the time and the others' answers
+    while True:
+        result = await _download_from(connections, failover.endpoint, file, progress)
+        if not isinstance(result, Failure):
+            return result
+
+        if failover.untried_count > 1:  # every endpoint gets one attempt, even after the deadline
             failover.on_failure(result, Request.STREAM)
         else:
-            await asyncio.sleep(failover.on_failure(result, Request.READ, left_s=deadline - monotonic()))
+            pause_s = failover.on_failure(result, Request.READ, left_s=deadline - monotonic())
+            await asyncio.sleep(pause_s)
         file.seek(0)
         file.truncate()
-    return result
 
 
 async def _download_from(
@@ -92,6 +101,7 @@ async def _download_from(
     stream = await pool.open(endpoint, PATHS["Maintenance/Snapshot"], REQUIRE_LEADER, is_safe_to_retry=False)
     if isinstance(stream, Failure):
         return stream
+
     with stream:
         stream.send(rpc.SnapshotRequest().SerializeToString(), is_last=True)
         while isinstance(result := await stream.read(), bytes):
@@ -104,6 +114,7 @@ async def _download_from(
             size += len(response.blob)
             if progress is not None:
                 progress(size, response.remaining_bytes)
+
     if result is not None:
         return pool.on_failure(stream, result)
     if not digest.is_valid:
@@ -155,9 +166,8 @@ class AsyncMaintenance:
 
     async def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
         """List the active alarms."""
-        call = Call(
-            PATHS["Maintenance/Alarm"], rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True
-        )
+        request = rpc.AlarmRequest(action="GET")
+        call = Call(PATHS["Maintenance/Alarm"], request, rpc.AlarmResponse, _parse_alarms, is_read=True)
         return await self._connections.run_unary(call, timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
@@ -192,7 +202,8 @@ class AsyncMaintenance:
                 if not isinstance(result, Failure):
                     return result
                 error = to_error(result)
-                if not isinstance(error, FutureRevision) or monotonic() + 2 * _CATCH_UP_POLL_S >= deadline:
+                is_out_of_time = monotonic() + 2 * _CATCH_UP_POLL_S >= deadline
+                if not isinstance(error, FutureRevision) or is_out_of_time:
                     return EndpointHash(endpoint, error)
                 await asyncio.sleep(_CATCH_UP_POLL_S)  # the endpoint has not applied the revision yet
 
@@ -213,14 +224,13 @@ class AsyncMaintenance:
             result = await self._connections.call_endpoint(call, endpoint, timeout_s)
             if isinstance(result, Failure):
                 return EndpointCallers(endpoint, to_error(result))
-            names = [field.name for field in fields(CallerUsage)]
-            callers = tuple(CallerUsage(*(getattr(usage, name) for name in names)) for usage in result.callers)
+            callers = tuple(_parse_caller_usage(usage) for usage in result.callers)
             return EndpointCallers(endpoint, None, callers, result.memory_max_bytes)
 
         return tuple(await asyncio.gather(*map(fetch, self._connections.context.endpoints)))
 
     async def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
-        """Add up the keys under `prefix` by what follows it, up to the next `/`. This needs the root role.
+        """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment. This needs the root role.
 
         The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
 
@@ -233,7 +243,8 @@ class AsyncMaintenance:
 
         method = PATHS["History/Usage"]
         request = UsageRequest(prefix=to_bytes(prefix))
-        return await self._connections.run_unary(Call(method, request, UsageResponse, parse, is_read=True), timeout)
+        call = Call(method, request, UsageResponse, parse, is_read=True)
+        return await self._connections.run_unary(call, timeout)
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.
@@ -245,10 +256,11 @@ class AsyncMaintenance:
         deadline = monotonic() + timeout_s
         # One unresponsive node makes `fetch_statuses` use its whole timeout, so keep half of the time for the transfer.
         statuses = await self._connections.fetch_statuses(timeout_s / 2)
-        leaders = [status for status in statuses if status.member_id == status.leader != 0]
+        leaders = [status for status in statuses if status.leader != 0 and status.leader == status.member_id]
         if not leaders:
             text = "the leader is not among the endpoints"
             raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
+
         leader = max(leaders, key=lambda status: status.ballot_round)  # the counterpart of Raft's term
         request = rpc.MoveLeaderRequest(targetID=member_id)
         call = Call(PATHS["Maintenance/MoveLeader"], request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
@@ -305,12 +317,15 @@ class AsyncMaintenance:
         page = await self._connections.run_unary(call, timeout)
         if not page.is_truncated:
             return page
+
         context = self._connections.context
         nodes = await self._connections.run_unary(members(), timeout)
         advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
         for endpoint in dict.fromkeys([*context.endpoints, *advertised]):
             other = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))
-            if not isinstance(other, Failure) and other.values and other.header.cluster_id == page.header.cluster_id:
+            if isinstance(other, Failure):
+                continue
+            if other.values and other.header.cluster_id == page.header.cluster_id:
                 return other
         return page
 
@@ -318,5 +333,7 @@ class AsyncMaintenance:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
         if isinstance(result, Failure):
             is_in_doubt = not call.is_read and leaves_write_in_doubt(result)
-            raise result.as_error(UnknownOutcome) if is_in_doubt else to_error(result)
+            if is_in_doubt:
+                raise result.as_error(UnknownOutcome)
+            raise to_error(result)
         return result

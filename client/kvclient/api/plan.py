@@ -89,7 +89,9 @@ Pairs: TypeAlias = AsyncIterator[Difference[bytes]]
 
 def differs(item: Difference[bytes]) -> bool:
     """Return whether the key exists in only one state, or has two values."""
-    return (item.old and item.old.value) != (item.new and item.new.value)
+    old_value = item.old.value if item.old else None
+    new_value = item.new.value if item.new else None
+    return old_value != new_value
 
 
 def is_leased(item: Difference[bytes]) -> bool:
@@ -103,7 +105,8 @@ async def pair_up(olds: AsyncIterator[KeyValue], news: AsyncIterator[KeyValue]) 
     new = await anext(news, None)
     while old or new:
         key = min(kv.key for kv in (old, new) if kv)
-        before, after = (kv if kv and kv.key == key else None for kv in (old, new))
+        before = old if old and old.key == key else None
+        after = new if new and new.key == key else None
         yield Difference(key, before, after)
         if before:
             old = await anext(olds, None)
@@ -118,7 +121,8 @@ def split_into_steps(items: Iterable[T], key_and_value: Callable[[T], tuple[byte
     for item in items:
         key, value = key_and_value(item)
         item_bytes = 2 * len(key) + len(value)  # the key is also compared
-        if step and (len(step) == _STEP_KEYS or step_bytes + item_bytes > _STEP_BYTES):
+        is_full = len(step) == _STEP_KEYS or step_bytes + item_bytes > _STEP_BYTES
+        if step and is_full:
             yield step
             step = []
             step_bytes = 0
@@ -137,27 +141,29 @@ class KeyReader:
         self.timeout_s = timeout_s
 
     async def probe(self, key: bytes, revision: int = 0) -> int:
-        """Read nothing at `revision`, and return the current revision. The user must be allowed to read `key`."""
+        """Check that `revision` is readable, and return the current revision. The user must have access to `key`."""
         call = calls.range_(single_key(key), revision=revision, count_only=True)
-        return (await self.connections.run_unary(call, self.timeout_s)).revision
+        result = await self.connections.run_unary(call, self.timeout_s)
+        return result.revision
 
     async def scan(self, keys: KeyRange, revision: int) -> AsyncIterator[KeyValue]:
         """Yield the keys of a range in order."""
         scan = calls.Scan(keys, revision=revision, keys_only=False)
         while scan.next_page_call is not None:
-            for kv in scan.consume_page(await self.connections.run_unary(scan.next_page_call, self.timeout_s)):
+            page = await self.connections.run_unary(scan.next_page_call, self.timeout_s)
+            for kv in scan.consume_page(page):
                 yield calls.strip_namespace(kv, self.namespace)
 
     async def get_each(self, keys: list[bytes], revision: int) -> AsyncIterator[KeyValue]:
         """Yield those of the sorted `keys` that exist, however large their values are."""
         span = KeyRange(keys[0], keys[-1] + b"\0")
-        # A scan costs the server far less for each key, and the keys of a large file are usually neighbors.
-        if len(keys) > calls.TXN_OPERATIONS_MAX and await self._has_at_most(2 * len(keys), span):
+        if await self._is_scan_cheaper(span, len(keys)):
             wanted = set(keys)
             async for kv in self.scan(span, revision):
                 if self.namespace + kv.key in wanted:
                     yield kv
             return
+
         start = 0
         count = calls.TXN_OPERATIONS_MAX
         while start < len(keys):
@@ -174,13 +180,18 @@ class KeyReader:
                 if isinstance(read, RangeResult) and read.kvs:
                     yield calls.strip_namespace(read.kvs[0], self.namespace)
 
-    async def _has_at_most(self, count: int, keys: KeyRange) -> bool:
-        """Return whether the user may read a range, and it has no more than `count` keys."""
+    async def _is_scan_cheaper(self, span: KeyRange, wanted_count: int) -> bool:
+        """Return whether to scan all of `span`, rather than get the `wanted_count` keys in it by name.
+
+        A scan costs the server far less for each key, and the keys of a large file are usually neighbors.
+        """
+        if wanted_count <= calls.TXN_OPERATIONS_MAX:
+            return False
         try:
-            found = await self.connections.run_unary(calls.range_(keys, count_only=True), self.timeout_s)
+            found = await self.connections.run_unary(calls.range_(span, count_only=True), self.timeout_s)
         except PermissionDenied:
             return False
-        return found.count <= count
+        return found.count <= 2 * wanted_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +199,7 @@ class _Attempt:
     """A plan, and the parts of the transaction that commits it.
 
     Attributes:
-        is_blind: Whether the written keys may have any value by then, which the response must therefore tell.
+        is_blind: Whether keys are overwritten whatever their values. The old values then come from the response.
     """
 
     plan: Plan
@@ -205,7 +216,8 @@ class Planner:
 
     Args:
         compare: Pairs the keys at a revision with the wanted ones.
-        scope: The range in which a new key would change the plan, or else any one of the keys. It has the namespace.
+        scope: The range in which a new key would change the plan, including the namespace. If there is no such range,
+            pass any one key of the plan.
         overwrites: Whether to go on even if the writes have changed. Such a plan must have only puts.
     """
 
@@ -226,6 +238,7 @@ class Planner:
             if atomic and attempt.writes:
                 await self._check_size(attempt)
             return attempt.plan
+
         if attempt.plan.base_revision != current:
             attempt = await self._plan_again(attempt.plan)
         try:
@@ -238,14 +251,15 @@ class Planner:
     async def _plan(self, revision: int, *, busy_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
 
-        With `busy_since`, the attempt is blind. It also writes the keys that others have written after that revision,
-        even if their values are right at the moment, so that a key that keeps changing cannot stop it again.
+        With `busy_since`, the attempt is blind. It then also writes each key that was modified after `busy_since`, even
+        if the key has the wanted value at the moment. Otherwise a key that keeps changing could fail every attempt.
         """
         is_blind = busy_since is not None
         writes = []
         leased_keys = []
         guards = Guards()
         new_keys = NewKeyGuard(guards, self._scope, revision, self._leased_gaps) if self._scope.range_end else None
+
         async for item in self._compare(revision):
             if new_keys and item.old:
                 new_keys.add_key(self._reader.namespace + item.key, is_leased=bool(item.old.lease))
@@ -258,6 +272,7 @@ class Planner:
                 leased_keys.append(item.key)
         if new_keys:
             new_keys.finish()
+
         plan = Plan(revision, tuple(filter(differs, writes)), tuple(leased_keys))
         return _Attempt(plan, writes, guards, is_blind)
 
@@ -274,13 +289,15 @@ class Planner:
             guards.require_lease(key)
 
     async def _plan_again(self, plan: Plan) -> _Attempt:
-        """Plan at the current revision. Unless it overwrites, raise `PlanConflict` if the writes differ from `plan`."""
+        """Plan at the current revision. Without `overwrites`, raise `PlanConflict` if the writes have changed."""
         current = await self._reader.probe(self._scope.key)
         if self._overwrites:
             return await self._plan(current, busy_since=plan.base_revision)
         attempt = await self._plan(current)
-        if changed := set(plan.differences) ^ set(attempt.plan.differences):
-            raise self._conflict(plan, f"'{to_printable(min(item.key for item in changed))}'")
+        changed = set(plan.differences) ^ set(attempt.plan.differences)
+        if changed:
+            first_key = min(item.key for item in changed)
+            raise self._conflict(plan, f"'{to_printable(first_key)}'")
         return attempt
 
     async def _commit_atomically(self, attempt: _Attempt) -> Plan:
@@ -296,6 +313,7 @@ class Planner:
         return attempt.plan
 
     def _outcome(self, attempt: _Attempt, response: rpc.TxnResponse) -> Plan:
+        """Return the plan as it was committed: with its revision, and the values that it really replaced."""
         revision = response.header.revision
         plan = replace(attempt.plan, base_revision=revision - 1, revisions=(revision,))
         if not attempt.is_blind:
@@ -307,8 +325,9 @@ class Planner:
 
     async def _commit_in_steps(self, plan: Plan) -> Plan:
         steps = []
-        for writes in split_into_steps(plan.differences, lambda item: (item.key, item.new.value if item.new else b"")):
+        for writes in split_into_steps(plan.differences, _key_and_new_value):
             steps += await self._split_until_allowed(plan, writes)
+
         written = 0
         revisions: list[int] = []
         for step in steps:
@@ -361,8 +380,10 @@ class Planner:
         """Raise `PlanTooLarge` if the server refuses a read-only transaction of the same shape and size."""
         size_bytes = self._build_txn(attempt).ByteSize()
         keys = (self._reader.namespace + item.key for item in attempt.writes)
-        request = attempt.guards.build_txn([rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in keys])
+        reads = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in keys]
+        request = attempt.guards.build_txn(reads)
         never_run(request, self._scope.key)
+
         padding = bytes(max(0, size_bytes - request.ByteSize()))
         request.compare.add(key=self._scope.key, target="VALUE", value=padding)
         await self._send(attempt, request, is_read=True)
@@ -370,7 +391,8 @@ class Planner:
     def _build_txn(self, attempt: _Attempt) -> rpc.TxnRequest:
         if attempt.guards.count + len(attempt.writes) > PARTS_MAX:  # building it would take kilobytes for each key
             raise self._too_large(attempt, f"more than {PARTS_MAX} writes and comparisons")
-        return attempt.guards.build_txn([self._operation(item, prev_kv=attempt.is_blind) for item in attempt.writes])
+        operations = [self._operation(item, prev_kv=attempt.is_blind) for item in attempt.writes]
+        return attempt.guards.build_txn(operations)
 
     def _operation(self, item: Difference[bytes], *, prev_kv: bool) -> rpc.RequestOp:
         key = self._reader.namespace + item.key
@@ -429,8 +451,10 @@ async def put_many(
     keys = sorted(values)
     if not keys:
         raise ValueError("there are no values to put; to delete all keys under a prefix, use delete()")
-    if prune is not None and (outside := [key for key in keys if not key.startswith(prune)]):
-        raise ValueError(f"the key {outside[0]!r} does not begin with {prune!r}, the prefix to prune")
+    for key in keys:
+        if prune is not None and not key.startswith(prune):
+            raise ValueError(f"the key {key!r} does not begin with {prune!r}, the prefix to prune")
+
     stored_keys = [reader.namespace + key for key in keys]
     scope = single_key(stored_keys[0]) if prune is None else prefix_range(reader.namespace + prune)
 
@@ -442,8 +466,14 @@ async def put_many(
         stored = reader.get_each(stored_keys, revision) if prune is None else reader.scan(scope, revision)
         return pair_up(stored, wanted())
 
-    planner = Planner(reader, compare, scope, overwrites=prune is None and unchanged_since is None)
+    overwrites = prune is None and unchanged_since is None
+    planner = Planner(reader, compare, scope, overwrites=overwrites)
     return await planner.run(unchanged_since, dry_run=dry_run, atomic=atomic)
+
+
+def _key_and_new_value(item: Difference[bytes]) -> tuple[bytes, bytes]:
+    value = item.new.value if item.new else b""
+    return item.key, value
 
 
 def _mod_revision(item: Difference[bytes]) -> int:

@@ -85,11 +85,11 @@ class WatchCursor:
             start_revision=start_revision,
             prev_kv=prev_kv,
             progress_notify=True,
-            filters=[
-                *([] if puts else [rpc.WatchCreateRequest.NOPUT]),
-                *([] if deletes else [rpc.WatchCreateRequest.NODELETE]),
-            ],
         )
+        if not puts:
+            self._request.filters.append(rpc.WatchCreateRequest.NOPUT)
+        if not deletes:
+            self._request.filters.append(rpc.WatchCreateRequest.NODELETE)
 
     def request(self) -> bytes:
         """Return the serialized request that creates or resumes the watch."""
@@ -110,29 +110,36 @@ class WatchCursor:
                 code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint, compact_revision=response.compact_revision
             )
         if response.canceled:
-            reason = response.cancel_reason or "the server canceled the watch"
-            if response.error_reason == Reason.TOO_EXPENSIVE:  # resuming would fail at the same revision
-                raise TooExpensive(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
-            message = reason.rpartition(" desc = ")[2]  # etcd may send "rpc error: code = ... desc = ..."
-            if message in STALE_TOKEN_MESSAGES:
-                return Failure(Code.UNAUTHENTICATED, message, endpoint)
-            if message == PERMISSION_DENIED:
-                return Failure(Code.PERMISSION_DENIED, message, endpoint)
-            if response.created and not self.is_created:
-                raise RequestRejected(code=Code.INVALID_ARGUMENT, message=reason, endpoint=endpoint)
-            return Failure(Code.UNAVAILABLE, reason, endpoint)
+            return self._parse_cancellation(response, endpoint)
         if response.created:
             self.is_created = True
-            self.next_revision = self.next_revision or max(response.header.revision, self.past_revision) + 1
+            if not self.next_revision:
+                self.next_revision = max(response.header.revision, self.past_revision) + 1
             return ()
         if not response.events:
             self.next_revision = max(self.next_revision, response.header.revision + 1)
             return ()
+
         first = self.next_revision
         self.next_revision = max(first, response.events[-1].kv.mod_revision + 1)
         return tuple(
             _parse_event(message, self._namespace) for message in response.events if message.kv.mod_revision >= first
         )
+
+    def _parse_cancellation(self, response: rpc.WatchResponse, endpoint: str) -> Failure:
+        """Return the failure with which the server canceled the watch, or raise as `advance` describes."""
+        reason = response.cancel_reason or "the server canceled the watch"
+        if response.error_reason == Reason.TOO_EXPENSIVE:  # resuming would fail at the same revision
+            raise TooExpensive(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
+
+        _, _, message = reason.rpartition(" desc = ")  # etcd may send "rpc error: code = ... desc = ..."
+        if message in STALE_TOKEN_MESSAGES:
+            return Failure(Code.UNAUTHENTICATED, message, endpoint)
+        if message == PERMISSION_DENIED:
+            return Failure(Code.PERMISSION_DENIED, message, endpoint)
+        if response.created and not self.is_created:
+            raise RequestRejected(code=Code.INVALID_ARGUMENT, message=reason, endpoint=endpoint)
+        return Failure(Code.UNAVAILABLE, reason, endpoint)
 
 
 class EventBuffer:
@@ -244,14 +251,17 @@ class _WatchTask:
             if self._error is not None:
                 raise copy(self._error)
             await self._wait_for_change()
-        (events, complete_revision), self._batch = self._batch, None
+
+        events, complete_revision = self._batch
+        self._batch = None
         self._batch_consumed.set()
         buffer.add(events, complete_revision=complete_revision)
         return True
 
     async def request_progress(self) -> None:
         """Ask for a progress notification, unless the server's answer could make the watch skip events."""
-        if (current := self._stream) is None:
+        current = self._stream
+        if current is None:
             return
         stream, endpoint = current
         if self._server_version is None:
@@ -261,7 +271,8 @@ class _WatchTask:
                 return
             self._server_version = result.version
         if _has_reliable_progress(self._server_version):
-            stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
+            request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
+            stream.send(request.SerializeToString())
 
     def copy_read_ahead(self, buffer: EventBuffer) -> None:
         """Add to `buffer` the response, if any, that had been read ahead when the process forked."""
@@ -286,12 +297,8 @@ class _WatchTask:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            if not (cursor := self._cursor).next_revision:
-                if cursor.look_up_start is None:
-                    await self._read_past_revision()
-                else:
-                    cursor.next_revision = await cursor.look_up_start() + 1
-                cursor.cluster_id = self._connections.context.cluster.id
+            if not self._cursor.next_revision:
+                await self._find_start()
             while True:
                 endpoint = self._failover.endpoint
                 started_at = loop.time()
@@ -300,7 +307,8 @@ class _WatchTask:
                 self._stream = None
                 if was_accepted and loop.time() - started_at > _STABLE_STREAM_S:
                     self._failover.on_connected(endpoint)
-                request = Request.STREAM if cursor.is_created else Request.READ
+
+                request = Request.STREAM if self._cursor.is_created else Request.READ
                 left_s = self._cap_to_create_deadline(math.inf)
                 pause_s = self._failover.on_failure(failure, request, left_s=left_s, patience_s=self._patience_s)
                 if was_accepted:
@@ -311,12 +319,22 @@ class _WatchTask:
         except asyncio.CancelledError:
             pass  # re-raising would store a traceback in the task, which would keep the connections alive
 
+    async def _find_start(self) -> None:
+        """Position the cursor of a watch that starts now or at a time, rather than at a revision."""
+        cursor = self._cursor
+        if cursor.look_up_start is None:
+            await self._read_past_revision()
+        else:
+            cursor.next_revision = await cursor.look_up_start() + 1
+        cursor.cluster_id = self._connections.context.cluster.id
+
     async def _read_past_revision(self) -> None:
         """Keep a lagging server from delivering writes that were acknowledged before the watch started."""
         # Any linearizable read will do. This one needs no more permission than the watch.
         call = range_(single_key(self._cursor.key_range.key), count_only=True)
         timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
-        self._cursor.past_revision = (await self._connections.run_unary(call, timeout_s)).revision
+        result = await self._connections.run_unary(call, timeout_s)
+        self._cursor.past_revision = result.revision
 
     def _on_task_done(self, _task: object) -> None:
         self._error = self._error or ClientClosed()
@@ -352,36 +370,42 @@ class _WatchTask:
                 payload = await stream.read()
         except TimeoutError:
             return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint, cause=Cause.CONNECT_TIMEOUT)
+
         while isinstance(payload, bytes):
             try:
                 response = rpc.WatchResponse.FromString(payload)
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             if response.created:
-                cluster_id = response.header.cluster_id
-                # This raises `ClusterChanged` if the watch's revisions refer to a cluster other than this server's.
-                self._connections.context.cluster.record_and_check_id(
-                    cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
-                )
-                self._cursor.cluster_id = cluster_id
+                self._check_cluster(response.header.cluster_id, endpoint)
+
             events = self._cursor.advance(response, endpoint=endpoint)
             if isinstance(events, Failure):
                 return events
             if response.created:
-                self._connections.pool().on_served(endpoint)
-                self._stream = (stream, endpoint)
-                self._server_version = None
-                self._created_revision = self._cursor.next_revision - 1
-                self._state_changed.set()
+                self._on_created(stream, endpoint)
             else:
                 await self._deliver(events)
             payload = await stream.read()
         return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
 
+    def _check_cluster(self, cluster_id: int, endpoint: str) -> None:
+        """Record the server's cluster. Raise `ClusterChanged` if the watch's revisions refer to another cluster."""
+        cluster = self._connections.context.cluster
+        cluster.record_and_check_id(cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id)
+        self._cursor.cluster_id = cluster_id
+
+    def _on_created(self, stream: Stream, endpoint: str) -> None:
+        self._connections.pool().on_served(endpoint)
+        self._stream = (stream, endpoint)
+        self._server_version = None
+        self._created_revision = self._cursor.next_revision - 1
+        self._state_changed.set()
+
     async def _deliver(self, events: tuple[Event, ...]) -> None:
         self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
         self._state_changed.set()
-        # The next batch may replace mere progress, so the cursor keeps up even if the application is not reading.
+        # A batch without events may be overwritten, so the cursor keeps up even if the application is not reading.
         while events and self._batch is not None:
             self._batch_consumed.clear()
             await self._batch_consumed.wait()
@@ -459,6 +483,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
                 "the watch was not started, and would miss the changes made since watch() was called; write "
                 "`async with client.watch(...)` or `await client.watch(...)`"
             )
+
         wait_s = to_wait_s(timeout)
         event = self.next_nowait()
         with suppress(TimeoutError):
@@ -466,7 +491,10 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
                 while event is None and not self._is_closed:
                     await self._start()
                     event = self.next_nowait()
-                    if event is None and self._task is not None and await self._task.fill(self._buffer):
+                    if event is not None or self._task is None:
+                        continue
+                    was_filled = await self._task.fill(self._buffer)
+                    if was_filled:
                         event = self.next_nowait()
         return event
 
@@ -478,7 +506,10 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             await self._task.stop()
 
     def _require_prompt_start(self) -> None:
-        """Let a read start the watch only until the caller awaits something else, as in `async for e in watch()`."""
+        """Make `next` raise if the caller yields to the event loop before starting the watch.
+
+        Such a watch would miss the changes made meanwhile. `async for event in client.watch(...)` starts it in time.
+        """
         try:
             asyncio.get_running_loop().call_soon(setattr, self, "_is_start_overdue", True)
         except RuntimeError:  # this thread has no event loop
@@ -491,9 +522,11 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             self._task = None
         if self._task is None and not self._is_closed:
             self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)
-            weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
+            finalizer = weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task)
+            finalizer.atexit = False
         if self._task is not None and not self._cursor.is_created:
-            self._buffer.add((), complete_revision=await self._task.wait_created())
+            created_revision = await self._task.wait_created()
+            self._buffer.add((), complete_revision=created_revision)
 
     @property
     def _is_reconnecting(self) -> bool:

@@ -64,10 +64,10 @@ def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         result: T = stop.value
         return result
     except RuntimeError as error:
-        # Python replaces a StopIteration that leaves a coroutine. The caller, whose code raised it, sees no coroutine.
+        # Python turns a StopIteration that leaves a coroutine into a RuntimeError. A blocking caller knows of no
+        # coroutine, so give it back the StopIteration that its own code raised.
         cause = error.__cause__
-        traceback = cause.__traceback__ if isinstance(cause, StopIteration) else None
-        if cause and traceback and traceback.tb_frame.f_code.co_flags & inspect.CO_COROUTINE:
+        if isinstance(cause, StopIteration) and _has_left_coroutine(cause):
             raise cause from None
         raise
     finally:
@@ -76,11 +76,19 @@ def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     raise AssertionError(f"{function!r} was suspended without an event loop")
 
 
+def _has_left_coroutine(error: BaseException) -> bool:
+    """Return whether the outermost frame that `error` has passed through is a coroutine."""
+    if error.__traceback__ is None:
+        return False
+    code = error.__traceback__.tb_frame.f_code
+    return bool(code.co_flags & inspect.CO_COROUTINE)
+
+
 def _call_and_append(function: Callable[[], T], results: list[T]) -> None:
     """Do `results.append(function())` in a single step, as far as Ctrl-C is concerned.
 
-    Python runs signal handlers only between bytecodes. One that raised between the call and the append would drop the
-    coroutine, which would then warn that it was never awaited. `extend` and `map` do both in C.
+    Python runs signal handlers only between bytecodes. A handler that raised between the call and the append would drop
+    the coroutine, which would then warn that it was never awaited. `extend` and `map` do both steps in C.
     """
     results.extend(map(operator.call, [function]))
 

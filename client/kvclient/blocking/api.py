@@ -79,7 +79,8 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
     def is_held(self) -> bool:
         """Whether this is acquired and not known to be lost. Does not contact a server.
 
-        It is False before the lease can expire, and a third of the TTL after a revocation or the deletion of its key.
+        It becomes False before the lease can expire. A revocation of the lease, or a deletion of the holder's key, is
+        noticed within a third of the TTL.
         """
         return self._inner.is_held
 
@@ -89,7 +90,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         return self._inner.lease_id
 
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
+        """Wait until the lease is lost or released. Return False if `timeout` passes first; None means no limit."""
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def __bool__(self) -> bool:
@@ -119,7 +120,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
 
         Raises:
-            LeaseLost: If it was lost and has not been released, or a block that lost it is still open.
+            LeaseLost: If the previous lease was lost, and it has not been released or its `with` block is still open.
         """
         self._use(self._inner._take)
         return True
@@ -403,7 +404,7 @@ class Maintenance(Blocking[AsyncMaintenance]):
         return self._run(self._inner.callers(timeout=timeout))
 
     def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
-        """Add up the keys under `prefix` by what follows it, up to the next `/`. This needs the root role.
+        """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment. This needs the root role.
 
         The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
 

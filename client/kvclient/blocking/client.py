@@ -49,12 +49,13 @@ class Client(Blocking[AsyncClient[V]]):
     Keys and values may be bytes or str, which is encoded as UTF-8; results contain bytes. `values` changes that.
     A `key` means exactly that key unless `prefix=True`. A duration is a number of seconds or a `timedelta`.
 
-    On whatever waits for other clients (locks, elections, groups, watches), `timeout` is that wait: 0 not at
-    all, and None without limit. Its requests use the client's timeout. Elsewhere, unless a method says otherwise,
+    For calls that wait for other clients (locks, elections, groups, watches), `timeout` limits that wait: 0 means no
+    wait, and None no limit. Their requests use the client's timeout. Elsewhere, unless a method says otherwise,
     `timeout` limits the whole call, including retries, and None means the client's default.
 
-    Whatever can be used with `with` is in effect when its call returns, and the block ends it. Only locks and
-    semaphores wait for `with` or `acquire`. Testing the truth of one that is not in effect raises `TypeError`.
+    A watch, a leadership or a membership is in effect when its call returns, and a `with` block ends it. Leases, locks
+    and semaphores wait for `with` or `acquire`. Testing the truth of any of these while it is not in effect raises
+    `TypeError`.
 
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
     out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
@@ -65,7 +66,7 @@ class Client(Blocking[AsyncClient[V]]):
     Args:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable. The port defaults to 2379. An
             `http://` prefix is allowed, and `https://` turns TLS on. `unix://PATH` is a Unix socket, without TLS.
-            If None, the environment gives them, and the timeout and credentials not given here; see `from_env`.
+            If None, the endpoints and any omitted timeout or credentials come from the environment; see `from_env`.
         timeout: Default time limit per call in seconds, including retries; by default 5.
         values: The format of values: `TEXT`, `JSON`, another `Codec`, `"text"` or `"json"`. By default they are bytes.
         exactly_once: Whether to open a session, which costs one write. In it, calls are batched, go to the leader, and
@@ -87,7 +88,7 @@ class Client(Blocking[AsyncClient[V]]):
     """
 
     prefix: bytes
-    """What is added to every key: empty, except in a `namespace`."""
+    """The prefix that is added to every key: empty, except in a `namespace`."""
 
     _dispatcher: BlockingDispatcher
 
@@ -151,7 +152,8 @@ class Client(Blocking[AsyncClient[V]]):
             user=user,
             password=password,
         )
-        self._dispatcher = inner._dispatcher = BlockingDispatcher(inner._connections)
+        self._dispatcher = BlockingDispatcher(inner._connections)
+        inner._dispatcher = self._dispatcher
         super().__init__(inner, self._dispatcher.run)
         self.prefix = b""
 
@@ -251,7 +253,7 @@ class Client(Blocking[AsyncClient[V]]):
         self.close()
 
     def close(self) -> None:
-        """Close all connections and fail the pending calls. Those that wait for a lock leave its queue first."""
+        """Close all connections and fail the pending calls. Calls that wait for a lock leave its queue first."""
         self._dispatcher.close()
 
     # Reads
@@ -304,8 +306,10 @@ class Client(Blocking[AsyncClient[V]]):
         inner = self._inner
         is_plain = not (prefix or revision != 0 or serializable or options)
         # Running a coroutine would take longer than all the rest of a local read.
-        if is_plain and (kv := inner._try_get(inner._key(key), timeout)) is not False:
-            return inner._decode(kv)
+        if is_plain:
+            kv = inner._try_get(inner._key(key), timeout)
+            if kv is not False:
+                return inner._decode(kv)
         return run_inline(
             partial(
                 inner.get,
@@ -386,14 +390,10 @@ class Client(Blocking[AsyncClient[V]]):
                 watch starts.
             prev_kv: Include the key's previous state in each event.
         """
-        return started(
-            Watch(
-                self._inner.watch(
-                    key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes
-                ),
-                self._run,
-            )
+        watch = self._inner.watch(
+            key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes
         )
+        return started(Watch(watch, self._run))
 
     def mirror(
         self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
@@ -423,7 +423,8 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             lease: A lease, or its id, whose end deletes the key.
-            ttl: Delete the key after this time; None for never. It gets a new lease, which ends with its last key.
+            ttl: Delete the key after this time; None for never. The key gets a new lease, which ends early if no key
+                is attached to it any more.
 
         Raises:
             ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.
@@ -443,7 +444,7 @@ class Client(Blocking[AsyncClient[V]]):
         atomic: bool = True,
         timeout: Duration | None = None,
     ) -> Plan[V]:
-        """Atomically set many keys, as `kv-client import` does. Those with a lease or the same value are left alone.
+        """Atomically set many keys, as `kv-client import` does. Keys with a lease or the same value are left alone.
 
         The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
         write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
@@ -549,7 +550,7 @@ class Client(Blocking[AsyncClient[V]]):
         return run_inline(partial(self._inner.incr, key, by, ttl=ttl, timeout=timeout))
 
     def txn(self) -> "Transaction[V]":
-        """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""
+        """Start building a transaction: `client.txn().when(...).then(...).commit()`. With asyncio, await `commit`."""
         return Transaction(self._inner)
 
     # History
@@ -563,7 +564,7 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment. Of those up to the last compaction, only the last put of
+            since: Return only the changes after this moment. From before the last compaction, only the last put of
                 each key that still existed is retained.
             timeout: Time limit per request in seconds.
 
@@ -620,13 +621,13 @@ class Client(Blocking[AsyncClient[V]]):
         a prefix is refused, and a single key is restored only if compaction kept its value of that moment.
 
         Args:
-            to: The moment whose values to restore; by default, the one before the last change of a key without a lease.
+            to: The moment whose values to restore; by default, just before the last change of a key without a lease.
             prefix: Include all keys that start with `key`.
             changes: Instead of `to`, the revisions to undo, such as `Plan.revisions`. All other changes stay.
             dry_run: Only read, which needs no permission to write.
-            unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
+            unchanged_since: The `base_revision` of a dry run. The call then writes exactly that plan, or nothing.
             atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
-                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one.
+                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one transaction.
             timeout: Time limit per request in seconds.
 
         Raises:
@@ -722,7 +723,7 @@ class Client(Blocking[AsyncClient[V]]):
         """Create a distributed semaphore. The other arguments are those of `lock`.
 
         Args:
-            limit: How many may hold it at once. Each caller waits until fewer than its own `limit` are ahead of it.
+            limit: The number of permits. A caller waits until fewer than its own `limit` callers are ahead of it.
         """
         return Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout), self._run)
 

@@ -137,7 +137,10 @@ class Election(Blocking[AsyncElection[V]]):
         return leadership
 
     def leader(self) -> KeyValue[V] | None:
-        """Return the leader's key and value, or None without candidates. A value that `values` rejects is text."""
+        """Return the leader's key and value, or None if there are no candidates.
+
+        A value that the client's `values` format cannot decode is returned as text.
+        """
         return self._run(self._inner.leader())
 
     def observe(self) -> Observer[KeyValue[V] | None]:
@@ -154,8 +157,8 @@ class Semaphore:
         with client.semaphore("exports", limit=3) as permit:
             export(token=permit.fencing_token)
 
-    Each acquisition has its own lease. Entering the block returns it as a `Lock`, whose `is_held` says whether that
-    lease is still alive. Leaving the block raises `LeaseLost` if it is not.
+    Each acquisition has its own lease. Entering the block returns the permit as a `Lock`, whose `is_held` says whether
+    that lease is still alive. Leaving the block raises `LeaseLost` if the lease was lost.
     """
 
     def __init__(self, inner: AsyncSemaphore, run: Runner) -> None:
@@ -177,12 +180,13 @@ class Semaphore:
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take a permit and return whether that succeeded. The arguments and errors are those of `Lock.acquire`."""
         permit = self._new_permit()
-        if is_acquired := permit.acquire(blocking, timeout):
+        is_acquired = permit.acquire(blocking, timeout)
+        if is_acquired:
             self._held.add(permit, is_block=False)
         return is_acquired
 
     def release(self) -> None:
-        """Return the caller's newest permit or, if it has none, one that another thread or task has acquired.
+        """Release the caller's newest permit. If the caller has none, release a permit of another thread or task.
 
         Raises:
             RuntimeError: If this object holds no permit from `acquire`.
@@ -209,7 +213,7 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
         return Lock(self._inner.read(), self._run)
 
     def write(self) -> Lock:
-        """Create a lock that waits for all that arrived before it. `Client.lock` with the same name is a writer too."""
+        """Create a lock that waits for all earlier readers and writers. A `Client.lock` of this name is a writer."""
         return Lock(self._inner.write(), self._run)
 
 

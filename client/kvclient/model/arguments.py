@@ -34,19 +34,21 @@ def to_seconds(duration: Duration | None) -> float | None:
 
 def to_wait_s(timeout: Duration | None) -> float | None:
     """Convert the `timeout` of a wait to seconds, or to None for no limit. Raise ValueError if it is negative."""
-    if (seconds := to_seconds(timeout)) is not None and not seconds >= 0:
+    seconds = to_seconds(timeout)
+    if seconds is not None and not seconds >= 0:  # also rejects NaN
         raise ValueError(f"timeout must be a non-negative duration, or None to wait without limit, not {timeout!r}")
     return None if seconds == math.inf else seconds
 
 
 def to_ttl_s(ttl: Duration | None) -> int:
-    """Convert the TTL of a key like that of a lease, but return 0 for None, which means that it never expires."""
+    """Convert a key's TTL as `to_lease_ttl_s` does. None, for a key that never expires, becomes 0."""
     return 0 if ttl is None else to_lease_ttl_s(ttl)
 
 
 def to_lease_ttl_s(ttl: Duration) -> int:
     """Round a TTL up, so that nothing expires early. Raise ValueError unless it is positive and finite."""
-    if not 0 < (seconds := to_seconds(ttl) or 0) < math.inf:
+    seconds = to_seconds(ttl) or 0
+    if not 0 < seconds < math.inf:
         raise ValueError(f"ttl must be a positive, finite duration, not {ttl!r}")
     return math.ceil(seconds)
 

@@ -6,7 +6,8 @@ __all__ = ["Text"]
 
 Text = str | bytes
 
-NO_END = b"\0"
+NO_END = b"\0"  # as a range end: no upper bound
+_SMALLEST_KEY = b"\0"  # keys cannot be empty
 
 
 class KeyRange(NamedTuple):
@@ -43,7 +44,7 @@ def bounded_range(start: Text, end: Text | None, namespace: bytes = b"") -> KeyR
         ValueError: If `end` is empty or a single zero byte. The range would be empty, but the server would interpret
             it as one key or as unbounded.
     """
-    first = namespace + to_bytes(start) or b"\0"  # the smallest valid key
+    first = (namespace + to_bytes(start)) or _SMALLEST_KEY
     if end is None:
         return KeyRange(first, prefix_range(namespace).range_end)
     range_end = to_bytes(end)
@@ -57,7 +58,7 @@ def prefix_range(prefix: Text) -> KeyRange:
     first = to_bytes(prefix)
     stem = first.rstrip(b"\xff")  # the range end increments the last byte that is below 0xff
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
-    return KeyRange(first or b"\0", end)
+    return KeyRange(first or _SMALLEST_KEY, end)
 
 
 def key_or_prefix(key: Text, *, prefix: bool) -> KeyRange:

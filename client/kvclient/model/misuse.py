@@ -1,12 +1,13 @@
-"""Keeps an object that has not acted yet from passing for one that has."""
+"""Catches the use of a lock, lease, watch or transaction that was created but never started."""
 
 import warnings
 
 
 def require_in_effect(what: str, *, is_in_effect: bool, advice: str) -> bool:
-    """Give the truth value of anything that can be used with `with`: True, or TypeError.
+    """Implement `__bool__` for a resource such as a lock: return True if it is in effect, or raise TypeError.
 
-    True would be wrong for `if client.lock(name):`. False would make `lease or None` drop a lost lease silently.
+    Neither truth value is safe for a resource that is not in effect. With True, `if client.lock(name):` would run
+    without the lock. With False, `lease or None` would silently drop a lost lease.
     """
     if not is_in_effect:
         raise TypeError(f"this {what} has not started, or has ended, so it has no truth value; {advice}")
@@ -14,7 +15,7 @@ def require_in_effect(what: str, *, is_in_effect: bool, advice: str) -> bool:
 
 
 class Reminder:
-    """Warns if it is dropped before it is dismissed, as a coroutine does that was never awaited."""
+    """Warns if it is garbage collected before `dismiss` is called, like a coroutine that was never awaited."""
 
     __slots__ = ("_message",)
 

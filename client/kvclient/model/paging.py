@@ -14,8 +14,8 @@ from kvclient.model.keys import NO_END, KeyRange
 from kvclient.model.results import RangeResult
 
 _GROWTH: Final = 8
-"""A range of more pages than this is narrowed, to this many times the width that has been read of it."""
-_POSITION_BYTES: Final = 1024  # a key's position is the number that its first bytes spell
+"""A range of more pages than this is narrowed. The new range is this many times as wide as the part already read."""
+_POSITION_BYTES: Final = 1024
 
 
 @dataclass(slots=True)
@@ -43,23 +43,36 @@ class Pager:
         if not page.more:
             self._start = self._windows.pop().end
             return
+
         window = self._windows[-1]
         last_key = page.kvs[-1].key
         self._start = last_key + b"\0"
         if page.count <= _GROWTH * len(page.kvs):
             return
+
         window.first_key = window.first_key or page.kvs[0].key
         end = _extrapolate(window.first_key, last_key)
-        if self._start < end and (window.end == NO_END or end < window.end):
+        is_narrower = window.end == NO_END or end < window.end
+        if self._start < end and is_narrower:
             self._windows.append(_Window(end))
         else:
             window.first_key = last_key  # the remaining keys lie closer together than those before them
 
 
 def _extrapolate(first_key: bytes, last_key: bytes) -> bytes:
-    """Return the key that is `_GROWTH` times their distance beyond `last_key`, or that key if there is no such room."""
-    first, last = (int.from_bytes(key[:_POSITION_BYTES].ljust(_POSITION_BYTES, b"\0")) for key in (first_key, last_key))
+    """Go beyond `last_key` by `_GROWTH` times the distance between the two keys, and return the key at that position.
+
+    Return `last_key` if that position is past the end of the key space.
+    """
+    distance = _position(last_key) - _position(first_key)
+    end = _position(last_key) + _GROWTH * distance
     try:
-        return (last + _GROWTH * (last - first)).to_bytes(_POSITION_BYTES).rstrip(b"\0")
+        return end.to_bytes(_POSITION_BYTES).rstrip(b"\0")
     except OverflowError:
         return last_key
+
+
+def _position(key: bytes) -> int:
+    """Interpret the first bytes of a key as a big-endian number, so that positions sort as keys do."""
+    padded = key[:_POSITION_BYTES].ljust(_POSITION_BYTES, b"\0")
+    return int.from_bytes(padded)

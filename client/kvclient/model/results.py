@@ -44,7 +44,9 @@ class KeyValue(Generic[V]):
     def __eq__(self, other: object) -> bool:
         if isinstance(other, str | bytes | int | float | list | dict):
             raise TypeError(f"a KeyValue never equals {other!r}; compare its .value, which is bytes by default")
-        return self._fields() == other._fields() if isinstance(other, KeyValue) else NotImplemented
+        if not isinstance(other, KeyValue):
+            return NotImplemented
+        return self._fields() == other._fields()
 
     def __hash__(self) -> int:
         return hash(self._fields())
@@ -253,10 +255,12 @@ class EndpointHash:
 
 @dataclass(frozen=True, slots=True)
 class PrefixUsage:
-    """The keys under a prefix, and the bytes of their keys and values. Each stored version takes about 150 more.
+    """The space used under one prefix. Each stored version also takes about 150 bytes that are not counted here.
 
     Attributes:
-        history_bytes: Those of overwritten and deleted versions, which compaction frees.
+        keys: The number of keys that exist now.
+        live_bytes: The size of those keys and their values.
+        history_bytes: The size of overwritten and deleted versions, which compaction frees.
     """
 
     prefix: bytes
@@ -270,13 +274,13 @@ class CallerUsage:
     """What one caller has cost a node.
 
     Attributes:
-        kind: "user", "host" while authentication is disabled, or "anonymous" for all who have not logged in on the
-            port that `name` names.
+        kind: "user"; "host" while authentication is disabled; or "anonymous" for all clients of one port that have not
+            logged in, in which case `name` identifies the port.
         used_s: Total time that the node has spent on the caller.
         waited_s: Total time during which the caller waited for its turn.
-        held_bytes: Memory that it makes the node hold now.
-        cut_offs: Its connections that were closed to free memory.
-        is_slowed: Whether it has had to wait in the last few seconds.
+        held_bytes: Memory that the node now holds for the caller.
+        cut_offs: The number of the caller's connections that were closed to free memory.
+        is_slowed: Whether the caller has had to wait in the last few seconds.
     """
 
     name: str

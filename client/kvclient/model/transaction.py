@@ -178,7 +178,7 @@ class TransactionBuilder(Generic[V]):
         """Add conditions built with `Compare`. The `then` branch runs if all are true or there are none.
 
         Raises:
-            TypeError: If an argument is not a `Comparison`, or asks for an order of values other than that of bytes.
+            TypeError: If an argument is not a `Comparison`, or uses `<` or `>` on a value that does not sort as bytes.
         """
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
@@ -222,7 +222,7 @@ class TransactionBuilder(Generic[V]):
 
 
 class ClientTransaction(TransactionBuilder[V]):
-    """A transaction of an application. It warns if it is dropped with operations that were never committed."""
+    """The base of `Transaction` and `AsyncTransaction`. It warns if it is dropped with uncommitted operations."""
 
     _reminder: Reminder | None = None
 

@@ -110,13 +110,15 @@ def encode_value(codec: Codec[V], value: V | str) -> bytes:
 def decode_value(codec: Codec[V], key: bytes, raw: bytes, lease: int = 0) -> V:
     """Decode the value of `key`, which is attached to `lease`, or raise `UndecodableValue`.
 
-    Locks and elections share their keys, `NAME/<lease id in hex>`, with etcd's clients and so ignore the codec. If it
-    rejects such a value, the result is text. Leaving the key out would falsify counts, limits and watches.
+    Locks and elections share their keys, `NAME/<lease id in hex>`, with etcd's clients and so ignore the codec. If the
+    codec rejects such a value, the result is text. Leaving the key out would falsify counts, limits and watches.
     """
     try:
         return codec.decode(raw)
     except Exception as error:
-        if lease and key.rpartition(b"/")[2] == b"%x" % lease:
+        _, _, last_segment = key.rpartition(b"/")
+        is_lock_key = lease != 0 and last_segment == b"%x" % lease
+        if is_lock_key:
             return cast("V", raw.decode(errors="backslashreplace"))
         message = f"cannot decode the value of {to_printable(key)}, which starts with {raw[:40]!r}: {error}"
         raise UndecodableValue(message, key, raw) from error
@@ -135,7 +137,8 @@ def has_one_encoding(codec: Codec[Any]) -> bool:
 def holds_value(codec: Codec[V], kv: KeyValue, value: V | str) -> bool:
     """Return whether `kv` holds `value`, in whichever encoding."""
     try:
-        return encode_value(codec, decode_value(codec, kv.key, kv.value)) == encode_value(codec, value)
+        stored = decode_value(codec, kv.key, kv.value)
+        return encode_value(codec, stored) == encode_value(codec, value)
     except ValueError:
         return False
 
@@ -148,7 +151,7 @@ def decode_kv(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
 
 
 def decode_entry(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
-    """Decode one of many entries. An error is put off until its value is read, so that it hides no other entry."""
+    """Decode one of many entries. A bad value raises only when it is read, so the other entries stay usable."""
     try:
         return decode_kv(codec, kv)
     except UndecodableValue as error:
@@ -165,7 +168,8 @@ def decode_range(codec: Codec[V], result: RangeResult, *, keys_only: bool = Fals
 def decode_event(codec: Codec[V], event: Event) -> Event[V]:
     """Decode the new and the previous value in `event`."""
     if codec is not BYTES:
-        kv, prev_kv = (None if kv is None else decode_entry(codec, kv) for kv in (event.kv, event.prev_kv))
+        kv = None if event.kv is None else decode_entry(codec, event.kv)
+        prev_kv = None if event.prev_kv is None else decode_entry(codec, event.prev_kv)
         event = _replace(event, kv=kv, prev_kv=prev_kv)
     return cast("Event[V]", event)
 

@@ -1,1 +1,1 @@
-"""What the client builds from keys, leases and watches: locks, elections, groups, mirrors and updates."""
+"""Coordination recipes built from keys, leases and watches: locks, elections, groups, mirrors and updates."""

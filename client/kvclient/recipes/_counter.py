@@ -1,4 +1,4 @@
-"""The request behind `Client.incr`, its errors, and its rules for servers that cannot apply it themselves."""
+"""The request behind `Client.incr`, its errors, and the client-side addition for servers that lack the request."""
 
 import re
 from typing import Final
@@ -25,12 +25,13 @@ def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
         return value, bool(response.overflowed)
 
     lease = LeaseGrantRequest(ID=new_lease_id(), TTL=ttl_s, ends_with_keys=True) if ttl_s else None
-    return Call("", Increment(key=key, deltas=[by], lease_if_missing=lease), IncrementResponse, parse, is_read=False)
+    request = Increment(key=key, deltas=[by], lease_if_missing=lease)
+    return Call("", request, IncrementResponse, parse, is_read=False)
 
 
 def add(value: bytes | None, *, by: int, endpoint: str) -> bytes:
     """Return the counter `value` plus `by`, or raise the error that kvstore's state machine would."""
-    if value is not None and not (_DECIMAL.fullmatch(value) and int(value) in _VALUES):
+    if value is not None and not _is_counter(value):
         message = "the value is not a 64-bit decimal integer"
         raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
     current = int(value or 0)
@@ -39,6 +40,11 @@ def add(value: bytes | None, *, by: int, endpoint: str) -> bytes:
     return b"%d" % (current + by)
 
 
+def _is_counter(value: bytes) -> bool:
+    return _DECIMAL.fullmatch(value) is not None and int(value) in _VALUES
+
+
 def overflow_error(value: int, by: int, *, endpoint: str) -> OutOfRange:
+    """Return the error for an increment whose result does not fit in 64 bits."""
     message = f"the value is {value}, and adding {by} would overflow 64 bits"
     return OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint)

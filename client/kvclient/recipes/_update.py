@@ -23,7 +23,7 @@ class Deletion(enum.Enum):
 
 
 DELETE: Final = Deletion.DELETE
-"""What the function of `Client.update` returns to delete the key."""
+"""Return this from the function passed to `Client.update` to delete the key."""
 
 # An updater maps the current value (None if the key is absent) to the new one.
 Updater = Callable[[V | None], V | str | Deletion]
@@ -74,9 +74,11 @@ class UpdateState(Generic[V]):
 
     @property
     def value(self) -> V | None:
+        """The key's decoded value as last read, or None if the key is absent."""
         return None if self.current is None else decode_value(self._values, self._key, self.current.value)
 
     async def await_before_deadline(self, value: Awaitable[T]) -> T:
+        """Await `value`, and raise `DeadlineExceeded` if the update's deadline passes first."""
         try:
             async with asyncio.timeout(self._deadline - monotonic()) as timeout:
                 return await value
@@ -86,18 +88,32 @@ class UpdateState(Generic[V]):
             raise
 
     def build_txn(self, txn: _Transaction, value: V | str | Deletion | None) -> _Transaction:
+        """Make `txn` write `value` if the key is unchanged since it was read, and otherwise read the key again."""
         if value is None:
             raise TypeError(
                 f"the function that updates {to_printable(self._key)} returned None, so nothing was written; return "
                 "the new value (methods such as list.append do not), or kvclient.DELETE to delete the key"
             )
-        revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
-        raw = None if isinstance(value, Deletion) else encode_value(self._values, value)
-        self.new_value = None if raw is None else decode_value(self._values, self._key, raw)
-        ttl_s = 0 if revision and self._keeps_lease else self._ttl_s
-        write = Delete(self._key) if raw is None else Put(self._key, raw, 0 if ttl_s else lease, ttl_s or None)
+        write: Put | Delete
+        if isinstance(value, Deletion):
+            self.new_value = None
+            write = Delete(self._key)
+        else:
+            raw = encode_value(self._values, value)
+            self.new_value = decode_value(self._values, self._key, raw)
+            write = self._build_put(raw)
+
+        revision = 0 if self.current is None else self.current.mod_revision
         self._attempted_at = monotonic()
         return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
+
+    def _build_put(self, raw: bytes) -> Put:
+        """Build a put that either starts a new TTL or keeps the key's lease."""
+        keeps_lease = self._keeps_lease and self.current is not None
+        if self._ttl_s and not keeps_lease:
+            return Put(self._key, raw, ttl=self._ttl_s)
+        lease = 0 if self.current is None else self.current.lease
+        return Put(self._key, raw, lease)
 
     def record_result(self, result: TxnResult) -> bool:
         """Return whether the write succeeded. After a conflict, keep the current value for the next attempt."""
@@ -106,52 +122,64 @@ class UpdateState(Generic[V]):
             assert isinstance(read, RangeResult)
             self.current = next(iter(read), None)
             self._conflicts += 1
-        if (contention := self._contention) is not None:
-            # Contention slows the attempts down, so their duration is a good first guess at the window that is needed.
-            attempt_s = monotonic() - self._attempted_at
-            window_s = (
-                contention.window_s * _WINDOW_DECAY
-                if result.succeeded
-                else max(contention.window_s, attempt_s) * _WINDOW_GROWTH
-            )
-            contention.window_s = min(max(window_s, WINDOW_MIN_S), _WINDOW_MAX_S)
+        if self._contention is not None:
+            self._adjust_window(self._contention, succeeded=result.succeeded)
         return result.succeeded
+
+    def _adjust_window(self, contention: Contention, *, succeeded: bool) -> None:
+        """Shrink the backoff window after a success, and grow it after a conflict."""
+        attempt_s = monotonic() - self._attempted_at
+        if succeeded:
+            window_s = contention.window_s * _WINDOW_DECAY
+        else:
+            # Contention slows the attempts down, so their duration is a good first guess at the window that is needed.
+            window_s = max(contention.window_s, attempt_s) * _WINDOW_GROWTH
+        contention.window_s = min(max(window_s, WINDOW_MIN_S), _WINDOW_MAX_S)
 
     @property
     def is_contended(self) -> bool:
-        """Whether the update must `wait_for_turn` and later `end_turn`. Unlike those, this works on any thread."""
+        """Whether the update must call `wait_for_turn` and later `end_turn`. Can be read on any thread."""
         return self._conflicts > 0 or self._stored_key in self._contended
 
     async def wait_for_turn(self) -> None:
         """Wait until the next attempt is due."""
         if self._contention is None:
-            if self._stored_key not in self._contended or self._contended[self._stored_key].is_over:
-                for key in [key for key, contention in self._contended.items() if contention.is_over]:
-                    del self._contended[key]
+            known = self._contended.get(self._stored_key)
+            if known is None or known.is_over:
+                self._forget_past_contention()
                 if not self._conflicts:
                     return
             contention = self._contended.setdefault(self._stored_key, Contention())
             if contention.owner == self._caller:
-                return  # the function of an update that has the turn updates the same key
+                return  # a nested update of the same key: the outer update already has the turn
             await self.await_before_deadline(contention.turn.acquire())
             self._contention = contention
             contention.owner = self._caller
+
         if self._contention.window_s > WINDOW_MIN_S:
             window_s = min(self._contention.window_s, self.remaining_s() / 4)
             await asyncio.sleep(random.uniform(0, window_s))  # noqa: S311
 
+    def _forget_past_contention(self) -> None:
+        quiet_keys = [key for key, contention in self._contended.items() if contention.is_over]
+        for key in quiet_keys:
+            del self._contended[key]
+
     async def end_turn(self) -> None:
         """Let the next update go ahead."""
-        contention, self._contention = self._contention, None
+        contention = self._contention
+        self._contention = None
         if contention is not None:
             contention.owner = None
             contention.used_at = monotonic()
             contention.turn.release()
 
     def remaining_s(self) -> float:
+        """Return the time until the deadline, or raise `DeadlineExceeded` if it is too short for a request."""
         remaining_s = self._deadline - monotonic()
         # A retry at the last moment would time out in flight, turning a certain failure into an unknown outcome.
-        if remaining_s > (min(1.0, self._timeout_s / 10) if self._conflicts else 0):
+        margin_s = min(1.0, self._timeout_s / 10) if self._conflicts else 0
+        if remaining_s > margin_s:
             return remaining_s
         raise self._timeout_error()
 

@@ -21,7 +21,7 @@ from kvclient.api.keep_alive import clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, KvError, PermissionDenied, Unauthenticated
 from kvclient.model.keys import Text, prefix_range
-from kvclient.model.results import KeyValue, V
+from kvclient.model.results import Event, KeyValue, V
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ _SHORTEST_TIMEOUT_S: Final = 1.0
 
 
 def request_timeout_s(wait_s: float | None) -> float:
-    """Return how long a caller that waits for `wait_s` gives the cluster to answer. Even a wait of 0 must ask once."""
+    """Return the request timeout for a caller that waits for `wait_s`. Even a wait of 0 needs time for one request."""
     return math.inf if wait_s is None else max(wait_s, _SHORTEST_TIMEOUT_S)
 
 
@@ -41,7 +41,9 @@ def to_name(key: Text) -> str:
 
 
 class Entries(Generic[V]):
-    """The keys by their names under `prefix`. `parse` returns None to skip one, and raises ValueError to report it.
+    """The keys under `prefix`, indexed by name: the key as text, without the prefix.
+
+    `parse` converts each key. It returns None to skip the key, or raises ValueError to report the key as bad.
 
     Attributes:
         good: The last version of each key that `parse` accepted.
@@ -62,14 +64,18 @@ class Entries(Generic[V]):
     def replace(self, kvs: Iterable[KeyValue]) -> None:
         """Apply a listing of all keys."""
         listed = {to_name(kv.key.removeprefix(self.prefix)): kv for kv in kvs}
-        for name in [*(self.good.keys() | self.errors.keys()) - listed.keys(), *listed]:
-            self.update(name, listed.get(name))
+        known = self.good.keys() | self.errors.keys()
+        for name in known - listed.keys():
+            self.update(name, None)
+        for name, kv in listed.items():
+            self.update(name, kv)
 
     def update(self, name: str, kv: KeyValue | None) -> None:
-        """Apply a put or, for None, a deletion."""
+        """Apply a put, or a deletion if `kv` is None."""
         reported = self.errors.pop(name, None)
         try:
-            if kv is not None and (parsed := self._parse(kv)) is not None:
+            parsed = None if kv is None else self._parse(kv)
+            if parsed is not None:
                 self.good[name] = parsed
             else:
                 self.good.pop(name, None)
@@ -83,9 +89,10 @@ class Informer(Generic[V]):
     """Keeps `entries` current while its owner calls `advance`.
 
     Attributes:
-        watch: Its `revision` is that of `entries`. Closing it makes `advance` list the keys again.
-        cluster_id: The cluster that listed the keys, in which alone that revision is valid.
-        confirmed_at: A time such that `entries` has every write that completed earlier.
+        watch: Delivers the changes; `entries` reflects its `revision`. Closing it makes `advance` list the keys again.
+        cluster_id: The cluster that listed the keys. The watch's revision is valid only in that cluster.
+        listed_revision: The revision of the latest listing; 0 before the first.
+        confirmed_at: A time on `clock`. `entries` has every write that completed before that time.
         error: The latest failure since `confirmed_at`.
     """
 
@@ -93,7 +100,8 @@ class Informer(Generic[V]):
         self._connections = connections
         self.entries = entries
         self.timeout_s = connections.context.timeout_or_default(timeout_s)
-        self.cluster_id = self.listed_revision = 0
+        self.cluster_id = 0
+        self.listed_revision = 0
         self.confirmed_at = -math.inf
         self.error: KvError | None = None
         self.is_closed = False
@@ -106,12 +114,13 @@ class Informer(Generic[V]):
         cursor.cluster_id = self.cluster_id
 
     async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf) -> None:
-        """List the keys at `revision`, or for 0 at the latest. The first time, all pages share one timeout."""
+        """List the keys at `revision`, where 0 means the latest. All pages of the first listing share one timeout."""
         started_at = clock()
         previous = self.watch
         deadline = math.inf if self.listed_revision else started_at + self.timeout_s
         scan = calls.Scan(prefix_range(self.entries.prefix), revision=revision, keys_only=False)
         patience_s = BACKGROUND_PATIENCE_S if self.error else None
+
         kvs: list[KeyValue] = []
         cluster_id = 0  # any cluster may serve the first page, but the rest must come from the same one
         while scan.next_page_call is not None:
@@ -122,6 +131,7 @@ class Informer(Generic[V]):
             revision = revision or page.revision
             cluster_id = self._connections.context.cluster.id
             kvs += scan.consume_page(page)
+
         if self.watch is previous:  # otherwise a concurrent call was faster
             self.entries.replace(kvs)
             self.cluster_id = cluster_id
@@ -131,7 +141,10 @@ class Informer(Generic[V]):
             self.watch_after(revision)
 
     async def advance(self, *, coalesce: bool) -> bool:
-        """Apply a listing, the next revision or, with `coalesce`, all that have arrived. Return False once closed.
+        """Apply the next revision, or list the keys if there is no open watch. Return False once closed.
+
+        Args:
+            coalesce: Also apply all later revisions that have already arrived.
 
         Raises:
             KvError: If the first listing fails, access is denied or the client is closed. The next call tries again.
@@ -139,20 +152,30 @@ class Informer(Generic[V]):
         while not self.is_closed:
             try:
                 event = await self.watch.next() if self.listed_revision else None
-                if event is None and not self.is_closed:
+                if event is not None:
+                    self._apply_events(event, coalesce=coalesce)
+                elif not self.is_closed:
                     await self.load()
-                while event is not None:
-                    self.entries.update(to_name(event.key.removeprefix(self.entries.prefix)), event.kv)
-                    event = self.watch.next_nowait() if coalesce or self.watch.revision < event.revision else None
                 break
             except KvError as error:  # an outage, a compaction or a restore
                 await self.recover_from(error)
         return not self.is_closed
 
+    def _apply_events(self, first: Event, *, coalesce: bool) -> None:
+        """Apply `first` and the other events of its revision. With `coalesce`, apply all buffered events."""
+        event: Event | None = first
+        while event is not None:
+            name = to_name(event.key.removeprefix(self.entries.prefix))
+            self.entries.update(name, event.kv)
+            if not coalesce and self.watch.revision >= event.revision:
+                return
+            event = self.watch.next_nowait()
+
     async def recover_from(self, error: KvError) -> None:
-        """Have the keys listed again after a pause, or raise `error` if it is one that `advance` reports."""
+        """Close the watch and pause, so that the keys are listed again. Raise the errors that `advance` documents."""
         await self.watch.close()
-        if not self.listed_revision or isinstance(error, ClientClosed | PermissionDenied | Unauthenticated):
+        is_permanent = isinstance(error, ClientClosed | PermissionDenied | Unauthenticated)
+        if is_permanent or not self.listed_revision:
             raise error
         await self.back_off(error)
 

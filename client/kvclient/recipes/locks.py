@@ -58,20 +58,22 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
 
 
 def _is_intact(queue: KeyRange, kv: KeyValue) -> bool:
-    """Return whether a key is attached to the lease that it is named after, so that it is deleted when that ends."""
+    """Return whether a key is attached to the lease that it is named after, and so is deleted with that lease."""
     return kv.lease != 0 and kv.key == queue.key + b"%x" % kv.lease
 
 
 async def _is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue) -> bool:
-    """Decide whether a key has a place in the queue. Waiters and observers all ask here, and so agree on who holds.
+    """Decide whether a key is in the queue. Waiters and observers share this rule, and so agree on the holder.
 
     A contender whose key was overwritten may not know yet. It keeps its place until its lease ends.
     """
     if _is_intact(queue, kv):
         return True
     name = kv.key.removeprefix(queue.key)
-    if kv.version > 1 and _LEASE_ID.fullmatch(name):
-        lease = await connections.run_unary(time_to_live_call(int(name, 16), keys=False), None)
+    was_overwritten = kv.version > 1
+    if was_overwritten and _LEASE_ID.fullmatch(name):
+        lease_id = int(name, 16)
+        lease = await connections.run_unary(time_to_live_call(lease_id, keys=False), None)
         return lease is not None
     return False
 
@@ -84,13 +86,18 @@ async def _first_contender(connections: ConnectionManager, queue: KeyRange, kvs:
 
 
 def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
-    """Build an idempotent call that creates a key and its lease. It returns the revision, and True if it was first."""
+    """Build an idempotent call that creates a key and its lease.
+
+    The call returns the key's create revision, and whether the queue is known to have been empty.
+    """
 
     def parse(response: rpc.TxnResponse) -> tuple[int, bool]:
-        if response.succeeded:
-            first = response.responses[0]  # only the session stream carries the count
-            return response.header.revision, first.HasField("response_count") and not first.response_count.count
-        return response.responses[0].response_range.kvs[0].create_revision, False
+        first = response.responses[0]
+        if not response.succeeded:  # an earlier attempt has created the key
+            return first.response_range.kvs[0].create_revision, False
+        # Only the session stream carries the count.
+        is_alone = first.HasField("response_count") and first.response_count.count == 0
+        return response.header.revision, is_alone
 
     count = rpc.RequestOp(request_count=rpc.RangeRequest(key=queue.key, range_end=queue.range_end))
     request = rpc.TxnRequest(
@@ -111,7 +118,7 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
 
 
 def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int = 0) -> Call[RangeResult]:
-    """Build a call that reads `limit` of the keys that were created `up_to` a revision. For both, 0 means all."""
+    """Build a call that reads at most `limit` keys created no later than revision `up_to`. 0 lifts either bound."""
     call = range_(queue, limit=limit)
     call.request.MergeFrom(rpc.RangeRequest(sort_target="CREATE", sort_order=order, max_create_revision=up_to))
     return call
@@ -219,7 +226,14 @@ class AsyncLock(AsyncLeaseHolder):
             raise TypeError(f"blocking must be True or False; to limit the wait, write acquire(timeout={blocking!r})")
         if not blocking and timeout not in (..., None, -1):
             raise ValueError("cannot specify a timeout for a non-blocking call")
-        wait_s = self._wait_s if isinstance(timeout, EllipsisType) else to_wait_s(None if timeout == -1 else timeout)
+
+        if isinstance(timeout, EllipsisType):
+            wait_s = self._wait_s
+        elif timeout == -1:
+            wait_s = None
+        else:
+            wait_s = to_wait_s(timeout)
+
         try:
             async with self._connections.interrupted_by_close():
                 await self._enqueue_and_wait(use, wait_s if blocking else 0)
@@ -228,7 +242,7 @@ class AsyncLock(AsyncLeaseHolder):
         return True
 
     async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
-        """Take the lock or raise. The uses of one object take turns: each keeps `_mutex` until it is released."""
+        """Take the lock or raise. The uses of one object take turns: each keeps `_mutex` until its release."""
         wait_until = math.inf if wait_s is None else clock() + wait_s
         self._connections.check_loop()
         self._reset_if_forked()
@@ -238,9 +252,11 @@ class AsyncLock(AsyncLeaseHolder):
         except TimeoutError:
             message = f"not acquired within {wait_s} s; this lock object is in use"
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
+
         self._owner = use
         deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
-        self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        self._keep_alive = keep_alive
         try:
             put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
             call = _enqueue_call(self._queue, put, self._ttl_s)
@@ -274,7 +290,8 @@ class AsyncLock(AsyncLeaseHolder):
         while blocker is None or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
             is_first_look = blocker is None
-            left_s = remaining_s(max(deadline, wait_until) if is_first_look else wait_until, clock())
+            answer_by = max(deadline, wait_until) if is_first_look else wait_until
+            left_s = remaining_s(answer_by, clock())
             try:
                 position = await self._connections.run(call, min(self._timeout_s, left_s))
                 ahead = await self._contenders(position.kvs[1:])
@@ -283,11 +300,13 @@ class AsyncLock(AsyncLeaseHolder):
                     raise
                 await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
-            if not position.kvs or (position.kvs[0].key, position.kvs[0].lease) != (self._stored_key, self.lease_id):
-                raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
-            if len(position.kvs) == limit and len(ahead) < limit - 1:
-                limit = 0  # the other keys may hide contenders
+
+            self._require_own_key_first(position.kvs)
+            is_page_full = len(position.kvs) == limit
+            if is_page_full and len(ahead) < self._lookahead:
+                limit = 0  # unrelated keys took up part of the page, so more contenders may follow
                 continue
+
             if self._lookahead:
                 ahead = ahead[: self._lookahead]
             blockers = self._blockers(ahead)
@@ -296,8 +315,14 @@ class AsyncLock(AsyncLeaseHolder):
             blocker = blockers[0].key
             if clock() < wait_until:
                 await self._wait_for_change(blockers, since=position.revision, deadline=wait_until)
+
         message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
         raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
+
+    def _require_own_key_first(self, kvs: Sequence[KeyValue]) -> None:
+        """Raise `LeaseLost` unless `kvs` starts with this contender's key, still attached to its lease."""
+        if not kvs or kvs[0].key != self._stored_key or kvs[0].lease != self.lease_id:
+            raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
 
     async def _contenders(self, kvs: Sequence[KeyValue]) -> list[KeyValue]:
         """Select the contenders, and warn of other keys that do not belong to a nested name."""
@@ -313,20 +338,24 @@ class AsyncLock(AsyncLeaseHolder):
         return contenders
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        """Return contenders of which at least one must leave before this one's turn, or none if it has come."""
+        """Return the contenders to wait for, at least one of which must leave. An empty result grants the lock."""
         return ahead
 
     async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
         """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
-        if not all(_is_intact(self._queue, kv) for kv in blockers):  # no event will tell of the end of its lease
+        # An overwritten key outlives its lease, so no event reports the end of that lease.
+        must_poll = not all(_is_intact(self._queue, kv) for kv in blockers)
+        if must_poll:
             deadline = min(deadline, clock() + CLOCK_CHECK_S)
+
         keys = [kv.key for kv in blockers]
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
         cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
         watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+        wait_s = None if deadline == math.inf else deadline - clock()
         with suppress(Compacted, Unavailable, DeadlineExceeded, TimeoutError):
             try:
-                async with asyncio.timeout(None if deadline == math.inf else deadline - clock()):
+                async with asyncio.timeout(wait_s):
                     async for event in watch:
                         if event.key in keys:
                             return
@@ -360,6 +389,7 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
             except asyncio.CancelledError:
                 await informer.watch.close()  # the next call must not wait for another event before it looks
                 raise
+
             kvs = [] if leader is None else [leader]
             must_poll = leader is not None and not _is_intact(self._queue, leader)  # its lease ends without an event
             if must_poll:
@@ -403,8 +433,12 @@ class AsyncElection(Generic[V]):
         return AsyncLeadership(self._connections, self._name, value, self._values, **options)
 
     async def leader(self) -> KeyValue[V] | None:
-        """Return the leader's key and value, or None without candidates. A value that `values` rejects is text."""
-        return self._decode(await _find_holder(self._connections, self._queue))
+        """Return the leader's key and value, or None if there are no candidates.
+
+        A value that the client's `values` format cannot decode is returned as text.
+        """
+        holder = await _find_holder(self._connections, self._queue)
+        return self._decode(holder)
 
     def observe(self) -> AsyncObserver[KeyValue[V] | None]:
         """Iterate over the current leader and then each change, with None for no leader.
@@ -469,14 +503,17 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         """
         key = self._stored_key
         raw = encode_value(self._values, value)
-        is_leader = Compare.create(key) == self.fencing_token, Compare.lease(key) == self.lease_id
-        call = transaction(TransactionBuilder().when(*is_leader).then(Put(key, raw, self.lease_id)))
+        is_same_key = Compare.create(key) == self.fencing_token
+        has_own_lease = Compare.lease(key) == self.lease_id
+        put = Put(key, raw, self.lease_id)
+        call = transaction(TransactionBuilder().when(is_same_key, has_own_lease).then(put))
+
         keep_alive = self._require_keep_alive()
         was_acquired = self._is_acquired
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
             result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
             if result.succeeded:
                 return
-            if was_acquired:  # otherwise the lease may be that of a new campaign
+            if was_acquired:  # otherwise the lease may belong to a new campaign
                 keep_alive.lose_key()
         raise keep_alive.lease_lost_error()

@@ -1,13 +1,13 @@
 """Semaphores and read-write locks, which use the wait queue of `kvclient.recipes.locks`.
 
-They differ from a lock only in which of the contenders ahead make a contender wait. It never passes one of those, so
-both are fair, and a writer is not starved by readers.
+They differ from a lock only in which earlier contenders block a new contender. No contender overtakes its blockers, so
+both recipes are fair, and a writer is not starved by readers.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from types import EllipsisType
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
@@ -30,7 +30,8 @@ class _Permit(AsyncLock):
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
         if len(ahead) == self._lookahead:
             return ahead
-        return [contender for contender in ahead if contender.value != _PERMIT][:1]  # a lock of the same name
+        locks = [contender for contender in ahead if contender.value != _PERMIT]  # a lock may have the same name
+        return locks[:1]
 
 
 class _ReadLock(AsyncLock):
@@ -39,30 +40,41 @@ class _ReadLock(AsyncLock):
         self._lookahead = 0
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        return [contender for contender in ahead if contender.value != _READER][:1]
+        writers = [contender for contender in ahead if contender.value != _READER]
+        return writers[:1]
+
+
+class _Holding(NamedTuple):
+    owner: object  # the thread or task that took the permit
+    is_block: bool  # whether it did so for a `with` block
 
 
 class HeldPermits(Generic[L]):
-    """The permits that one semaphore object holds: by whom each was taken, and whether for a `with` block."""
+    """The permits that one semaphore object holds, oldest first."""
 
     def __init__(self, current_owner: Callable[[], object]) -> None:
         self._current_owner = current_owner
-        self._permits: dict[L, tuple[object, bool]] = {}
+        self._permits: dict[L, _Holding] = {}
 
     def __len__(self) -> int:
         return len(self._permits)
 
     def add(self, permit: L, *, is_block: bool) -> None:
         """Record a permit that the caller has just acquired."""
-        self._permits[permit] = self._current_owner(), is_block
+        self._permits[permit] = _Holding(self._current_owner(), is_block)
 
     def find(self, *, is_block: bool | None = None) -> L:
         """Return the caller's newest permit of the given kind or, if it has none, the oldest of another caller."""
-        owners = {permit: owner for permit, (owner, kind) in self._permits.copy().items() if is_block in (None, kind)}
-        if not owners:
+        holdings = self._permits.copy()  # other threads may change the original
+        permits = [permit for permit, holding in holdings.items() if is_block in (None, holding.is_block)]
+        if not permits:
             raise RuntimeError("the semaphore has not been acquired")
+
         caller = self._current_owner()
-        return next((permit for permit in reversed(owners) if owners[permit] == caller), next(iter(owners)))
+        for permit in reversed(permits):
+            if holdings[permit].owner == caller:
+                return permit
+        return permits[0]
 
     def take(self, *, is_block: bool) -> L:
         """Remove and return the permit that `find` chooses."""
@@ -102,12 +114,13 @@ class AsyncSemaphore:
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take a permit and return whether that succeeded. The arguments and errors are those of `Lock.acquire`."""
         permit = self._new_permit()
-        if is_acquired := await permit.acquire(blocking, timeout):
+        is_acquired = await permit.acquire(blocking, timeout)
+        if is_acquired:
             self._held.add(permit, is_block=False)
         return is_acquired
 
     async def release(self) -> None:
-        """Return the caller's newest permit or, if it has none, one that another thread or task has acquired.
+        """Release the caller's newest permit. If the caller has none, release a permit of another thread or task.
 
         Raises:
             RuntimeError: If this object holds no permit from `acquire`.
@@ -135,5 +148,5 @@ class AsyncReadWriteLock:
         return _ReadLock(self._connections, self._name, **self._options)
 
     def write(self) -> AsyncLock:
-        """Create a lock that waits for all that arrived before it. `Client.lock` with the same name is a writer too."""
+        """Create a lock that waits for all earlier readers and writers. A `Client.lock` of this name is a writer."""
         return AsyncLock(self._connections, self._name, **self._options)

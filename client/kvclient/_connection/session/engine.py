@@ -14,6 +14,7 @@ import enum
 import math
 from collections import deque
 from collections.abc import Iterable
+from itertools import chain
 from random import Random
 from typing import Any, Final
 
@@ -120,8 +121,8 @@ class SessionEngine:
     @property
     def needs_stream(self) -> bool:
         """Whether any call is waiting to be sent or resent."""
-        queues = (self._writes.retries, self._backoff.calls, self._queue)
-        return any(call.state is not _DONE for calls in queues for call in calls)
+        calls = chain(self._writes.retries, self._backoff.calls, self._queue)
+        return any(call.state is not _DONE for call in calls)
 
     def open_request(self, now: float) -> ClientBatch:
         """Return the first message of a new stream, which opens or resumes the session."""
@@ -151,23 +152,32 @@ class SessionEngine:
     def on_batch(self, batch: ServerBatch, now: float) -> None:
         """Process a batch of responses."""
         self._window.last_activity_at = now
-        if sequences := batch.put_sequences[:]:  # slicing a repeated field is faster than iterating over it
+        sequences = batch.put_sequences[:]  # slicing a repeated field is faster than iterating over it
+        if sequences:
             for consecutive_puts in zip(sequences, batch.put_revisions, batch.put_counts, strict=False):
                 self._on_put_results(*consecutive_puts)
         if batch.HasField("get_results"):
             self._reads.on_get_results(batch.get_results, self._window, self._results)
             self._backoff.reset()
+
         for write in batch.writes[:]:
             call = self._writes.by_sequence.get(write.sequence)
-            if call is not None and self._release_window(call):
+            if call is None:
+                continue
+            is_awaited = self._release_window(call)
+            if is_awaited:
                 self._on_response(call, write, now)
+
         for read in batch.reads[:]:
             call = self._reads.by_sequence.get(read.read_id)
-            if call is not None and self._release_window(call):
+            if call is None:
+                continue
+            is_awaited = self._release_window(call)
+            if is_awaited:
                 self._on_response(call, read, now)
 
     def on_progress(self, at: float) -> None:
-        """Record when a message of the open stream last came closer to its end, in either direction."""
+        """Record when the transfer of a message on the open stream last made progress, in either direction."""
         if self._window.is_open:
             self._window.note_progress(at)
 
@@ -178,11 +188,13 @@ class SessionEngine:
         self._needs_login = False
         self._window.close()
         self._writes.on_stream_lost()
+
         reads = self._reads.on_stream_lost()
         reads += [call for call in self._backoff.pop_all() if call.is_read]
         for call in reads:
             call.state = _QUEUED
         self._queue.extendleft(reversed(reads))
+
         if self._writes.needs_new_session:
             self._reset_session("the session has expired")
         self.tick(now)
@@ -240,26 +252,30 @@ class SessionEngine:
         writes = self._writes
         if now >= self._backoff.retry_at:
             for call in self._backoff.pop_all():
-                (writes.retries if call.state is _RETRY else self._queue).append(call)
+                queue = writes.retries if call.state is _RETRY else self._queue
+                queue.append(call)
         # A retry just before the deadline could go unanswered, and turn a definite failure into an unknown outcome.
         writes.drop_retries_near_deadline(now)
+
         if not window.is_open or not (writes.retries or self._queue):
             return None
         self._replace_session_if_idle(now)
         if window.is_paused:
             return None
+
         batch = BatchBuilder(writes.session)
         batch.message.first_new_sequence = writes.next_sequence  # writes with lower sequence numbers are retries
-        requests = window.requests_in_flight
+        requests_before = window.requests_in_flight
         if writes.retries:
             self._fill(batch, writes.retries)
         if not writes.retries:
             self._fill(batch, self._queue)
-        if window.requests_in_flight == requests:
+        if window.requests_in_flight == requests_before:
             return None
+
         batch.finish()
         message = batch.message
-        if not requests:
+        if not requests_before:  # the stall timeout starts with the first request in flight
             window.last_activity_at = now
         if message.entries:
             writes.last_write_at = now
@@ -268,12 +284,14 @@ class SessionEngine:
 
     def take_results(self) -> list[tuple[PendingCall, Any]]:
         """Remove and return the calls that succeeded, with their results."""
-        results, self._results = self._results, []
+        results = self._results
+        self._results = []
         return results
 
     def take_errors(self) -> list[tuple[PendingCall, KvError]]:
         """Remove and return the calls that failed, with their errors."""
-        failures, self._errors = self._errors, []
+        failures = self._errors
+        self._errors = []
         return failures
 
     def tick(self, now: float) -> None:
@@ -310,6 +328,7 @@ class SessionEngine:
 
     def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
         """Move calls from the front of `source` into `batch` until one does not fit."""
+        # This loop runs once for every call, so it keeps the counters in local variables.
         window = self._window
         writes = self._writes
         reads = self._reads
@@ -321,6 +340,7 @@ class SessionEngine:
         bytes_max = min(window.bytes_max, size_bytes + BATCH_BYTES_MAX)
         # The server caches responses only for recent sequence numbers, so stay close to the oldest unanswered write.
         sequence_limit = writes.first_unacknowledged() + requests_max
+
         while source and requests < requests_max:
             call = source[0]
             if call.state is _DONE:
@@ -331,10 +351,11 @@ class SessionEngine:
                     break
                 self._fail(call, pending.too_large_error(call, endpoint=self.endpoint, bytes_max=window.bytes_max))
                 continue
+
             if call.is_read:
-                call.sequence = sequence = reads.next_sequence
-                reads.next_sequence = sequence + 1
-                reads.by_sequence[sequence] = call
+                call.sequence = reads.next_sequence
+                reads.next_sequence += 1
+                reads.by_sequence[call.sequence] = call
                 if call.kind is Kind.GET:
                     batch.add_get(call)
                 else:
@@ -343,26 +364,29 @@ class SessionEngine:
                 if not call.sequence:  # 0 means that the write has no sequence number yet
                     if next_sequence >= sequence_limit:
                         break
-                    call.sequence = sequence = next_sequence
-                    next_sequence = sequence + 1
-                    by_sequence[sequence] = call
+                    call.sequence = next_sequence
+                    by_sequence[next_sequence] = call
+                    next_sequence += 1
                 if call.kind is Kind.PUT:
                     batch.add_put(call)
                 else:
                     batch.add_write(call)
+
             source.popleft()
             call.state = _SENT
             requests += 1
             size_bytes += call.size_bytes
+
         writes.next_sequence = next_sequence
         window.requests_in_flight = requests
         window.bytes_in_flight = size_bytes
 
     def _replace_session_if_idle(self, now: float) -> None:
         """Avoid sending a write in a session that the server may be about to expire."""
-        if self._writes.session_may_expire_soon(now) and any(
-            not call.is_read and call.state is not _DONE for call in self._queue
-        ):
+        if not self._writes.session_may_expire_soon(now):
+            return
+        has_queued_write = any(not call.is_read and call.state is not _DONE for call in self._queue)
+        if has_queued_write:
             self._schedule_session_replacement(now)
 
     def _schedule_session_replacement(self, now: float) -> None:
@@ -383,7 +407,9 @@ class SessionEngine:
         results = self._results
         requests = window.requests_in_flight
         size_bytes = window.bytes_in_flight
-        for revision, sequence in enumerate(range(first_sequence, first_sequence + count), start=first_revision):
+
+        sequences = range(first_sequence, first_sequence + count)
+        for revision, sequence in enumerate(sequences, start=first_revision):
             call = pop(sequence, None)
             if call is None:
                 continue
@@ -397,6 +423,7 @@ class SessionEngine:
                     results.append((call, PutResult(revision)))
                 else:
                     self._fail_malformed(call, "got a put result for a request that is not a put")
+
         window.requests_in_flight = requests
         window.bytes_in_flight = size_bytes
         self._backoff.reset()
@@ -489,6 +516,7 @@ class SessionEngine:
 
 def _covers_every_attempt(rejection: Failure) -> bool:
     """Return whether the rejection of a retry proves that no earlier attempt was applied either."""
-    # Every node refuses an invalid request. The others come from the state machine, which repeats its first answer.
+    # Every node refuses an invalid request. The other rejections listed here come from the state machine, which
+    # answers a retry as it answered the first attempt.
     codes = (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND)
     return rejection.code in codes or rejection.reason == Reason.TOO_EXPENSIVE or rejection.message.startswith(NO_SPACE)

@@ -72,7 +72,8 @@ class SendWindow:
     def close(self) -> None:
         """Reset the window after the stream has ended."""
         self.is_open = False
-        self.requests_in_flight = self.bytes_in_flight = 0
+        self.requests_in_flight = 0
+        self.bytes_in_flight = 0
         self.drain_deadline = math.inf
 
     def remove(self, call: PendingCall) -> None:
@@ -86,7 +87,7 @@ class SendWindow:
             self.drain_deadline = now + self._drain_timeout_s
 
     def note_progress(self, at: float) -> None:
-        """Record that a large message was still moving at that time. Neither a stall nor a drain cuts it off."""
+        """Record that a large message made progress at time `at`, which postpones the stall and drain deadlines."""
         self.last_activity_at = max(self.last_activity_at, at)
         self.drain_deadline = max(self.drain_deadline, at + self._stall_timeout_s)
 
@@ -123,13 +124,17 @@ class InFlightReads:
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
         """Remove completed gets from `window` and append those not abandoned to `results`."""
         reads = self.by_sequence
-        numbers = response.read_ids[:]
-        values = response.values
-        versions = response.versions
-        leases = response.leases
-        columns = (numbers, values, response.create_revisions, response.mod_revisions, versions, leases)
+        columns = (
+            response.read_ids[:],
+            response.values,
+            response.create_revisions,
+            response.mod_revisions,
+            response.versions,
+            response.leases,
+        )
         requests = window.requests_in_flight
         size_bytes = window.bytes_in_flight
+
         for sequence, value, create_revision, mod_revision, version, lease in zip(*columns, strict=False):
             call = reads.get(sequence)
             if call is None or call.kind is not Kind.GET:
@@ -144,6 +149,7 @@ class InFlightReads:
                 results.append((call, KeyValue(call.key, value, create_revision, mod_revision, version, lease)))
             else:
                 results.append((call, None))
+
         window.requests_in_flight = requests
         window.bytes_in_flight = size_bytes
 
@@ -161,9 +167,9 @@ class InFlightWrites:
     most once.
 
     A write that is in flight, or in doubt because its stream was lost, may be applied at any moment. A rejection covers
-    only the attempt on the current stream, and one marked `outcome_unknown` leaves even that in doubt. A rejected write
-    that is not in doubt was never applied and may be retried even in a new session. An in-doubt write is retried in its
-    original session until a response reveals the outcome or the write's deadline passes.
+    only the attempt on the current stream, and with `outcome_unknown` even that attempt stays in doubt. A rejected
+    write that is not in doubt was never applied and may be retried even in a new session. An in-doubt write is retried
+    in its original session until a response reveals the outcome or the write's deadline passes.
 
     Attributes:
         session: The session id, or 0 until a server has opened one.
@@ -228,6 +234,7 @@ class InFlightWrites:
         unapplied = [call for call in calls if not call.in_doubt]
         for call in in_doubt:
             call.state = State.DONE
+
         for sequence, call in enumerate(unapplied, start=1):
             assert call.state is State.RETRY, f"session reset with a write in state {call.state}"
             call.sequence = sequence
@@ -269,6 +276,7 @@ class BackoffQueue:
 
     def pop_all(self) -> list[PendingCall]:
         """Empty the queue and return its unfinished calls."""
-        calls, self.calls = self.calls, []
+        calls = self.calls
+        self.calls = []
         self.retry_at = math.inf
         return [call for call in calls if call.state is not State.DONE]

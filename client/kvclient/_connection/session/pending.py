@@ -137,7 +137,8 @@ class PendingCall:
 
 def _copy_request(call: PendingCall, target: Entry | Read) -> None:
     request = call.to_unary().request
-    getattr(target, _FIELDS[type(request)]).CopyFrom(request)
+    field_name = _FIELDS[type(request)]
+    getattr(target, field_name).CopyFrom(request)
 
 
 def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, field_name: str | None) -> Any:
@@ -154,7 +155,9 @@ class BatchBuilder:
     def __init__(self, session: int) -> None:
         self.message = ClientBatch()
         self._session = session
-        self._put_start = self._put_end = 0  # the buffered puts have the sequence numbers [start, end)
+        # The buffered puts have the sequence numbers [start, end).
+        self._put_start = 0
+        self._put_end = 0
         self._put_keys: list[bytes] = []
         self._put_values: list[bytes] = []
         self._get_sequences: list[int] = []
@@ -240,7 +243,9 @@ def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint
 def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -> KvError:
     """Return the error for a call at shutdown. `override` is used unless the call may have been applied."""
     in_doubt = may_be_applied(call)
-    return override if override and not in_doubt else call_error(failure, maybe_applied=in_doubt, is_read=call.is_read)
+    if override is not None and not in_doubt:
+        return override
+    return call_error(failure, maybe_applied=in_doubt, is_read=call.is_read)
 
 
 def session_expired_error(message: str, endpoint: str) -> KvError:

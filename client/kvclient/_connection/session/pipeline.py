@@ -96,7 +96,10 @@ class Pipeline:
             if self._reconnect is None and engine.needs_stream:
                 self._stream = self._open(self._failover.endpoint)
         else:
-            while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
+            while engine.has_queued_calls:
+                batch = engine.take_batch(self.loop.time())
+                if batch is None:
+                    break
                 stream.send(batch)
             if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
                 self._advance()  # a session that may have expired while idle must be replaced first
@@ -114,7 +117,8 @@ class Pipeline:
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
         if self._context.is_transient and self._engine.is_idle and self._stream is not None:
-            self._closing_tasks.add(start_task(self._stream.finish(self._context.connect_timeout_s)))
+            finishing = start_task(self._stream.finish(self._context.connect_timeout_s))
+            self._closing_tasks.add(finishing)
             self._stream = None
         self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint, cause=Cause.CLIENT_CLOSED))
         if self._closing_tasks:
@@ -128,7 +132,8 @@ class Pipeline:
                 handle.cancel()
         self._drop_streams()
         self._drop_slow_opens()
-        self._timer = self._reconnect = None
+        self._timer = None
+        self._reconnect = None
         self._resolve_futures()
 
     # Stream events
@@ -176,14 +181,19 @@ class Pipeline:
             self._context.cluster.record_and_check_id(failure.new_cluster_id, endpoint=stream.endpoint)
             if stream is not self._stream:  # a change of the cluster id drops all streams
                 return
-            self._stalls += stream.has_timed_out
+
+            if stream.has_timed_out:
+                self._stalls += 1
             self._fail_over(failure)
             if stream.first_batch is None and failure.code is Code.NOT_FOUND:
                 self._engine.on_resume_rejected(failure)  # the server no longer knows the session
             self._advance()
 
     def try_keep_opening(self, stream: "_SessionStream", failure: Failure) -> bool:
-        """Fail over from a slow attempt to open a new session without ending it, unless its endpoint has one."""
+        """Try the next endpoint, but let this slow attempt to open a new session continue.
+
+        Return False and do nothing if `stream` is not the current stream, or its endpoint already has a slow attempt.
+        """
         if stream is not self._stream or stream.endpoint in self._slow_opens:
             return False
         self._slow_opens[stream.endpoint] = stream
@@ -230,11 +240,14 @@ class Pipeline:
 
     def _follow_leader(self, leader: Leader) -> None:
         stream = self._stream
-        if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
+        if stream is None or self._leader_stream is not None:
             return
+        if leader.is_this_node or not leader.node_id:
+            return
+
         addresses = self._context.allowed_addresses(leader.client_urls)
         target = self._hints.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
-        if target is not None and not self._context.is_transient:  # one command does not repay a second connection
+        if target is not None and not self._context.is_transient:  # one command is not worth a second connection
             self._leader_stream = self._open(target)
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
@@ -249,11 +262,13 @@ class Pipeline:
         for stream in (self._stream, self._leader_stream):
             if stream is not None:
                 self._drop(stream)
-        self._stream = self._leader_stream = None
+        self._stream = None
+        self._leader_stream = None
 
     def _drop_slow_opens(self) -> None:
         while self._slow_opens:
-            self._drop(self._slow_opens.popitem()[1])
+            _, stream = self._slow_opens.popitem()
+            self._drop(stream)
 
     def _switch_to(self, stream: "_SessionStream") -> None:
         old = self._stream
@@ -291,26 +306,35 @@ class Pipeline:
         """Act on the engine's state after an event: switch streams, resolve futures and rearm the timer."""
         engine = self._engine
         now = self.loop.time()
-        if self._stream is not None and (advanced_at := self._stream.advanced_at) > -math.inf:
-            engine.on_progress(advanced_at)
+        if self._stream is not None:
+            advanced_at = self._stream.advanced_at
+            if advanced_at > -math.inf:
+                engine.on_progress(advanced_at)
+
         reason = engine.disconnect_reason(now)
         if reason is DisconnectReason.REPLACE_SESSION:
             self._drop_streams()
             engine.on_stream_lost(failure=None, now=now)
         elif reason is not None:
             assert self._stream is not None, "the engine is open without a stream"
-            self._stalls += reason is DisconnectReason.STALLED
+            if reason is DisconnectReason.STALLED:
+                self._stalls += 1
             failure = Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)
             self._fail_over(self._stream.report_to_pool(failure))
-        if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
-            self._switch_to(self._leader_stream)
+
+        if self._leader_stream is not None:
+            is_leader_ready = self._leader_stream.first_batch is not None
+            if is_leader_ready and engine.is_drained(now):
+                self._switch_to(self._leader_stream)
+
         self._resolve_futures()
         if engine.has_queued_calls and not self._flush_scheduled:
             self._schedule_flush()
         self._arm_timer()
 
     def _resolve_futures(self) -> None:
-        if results := self._engine.take_results():
+        results = self._engine.take_results()
+        if results:
             self._stalls = 0
             self._pool.on_served(self._engine.endpoint)
         for call, result in results:
@@ -370,7 +394,7 @@ class _SessionStream:
         return self._pool.on_failure(self._rpc, failure)
 
     async def finish(self, timeout_s: float) -> None:
-        """Half-close the RPC, and give the server `timeout_s` to note that before the connection goes."""
+        """Half-close the RPC, and give the server `timeout_s` to end it too before the connection is closed."""
         self._rpc.send(b"", is_last=True)
         await asyncio.wait([self._task], timeout=timeout_s)
         await asyncio.wait([self.stop()])
@@ -392,9 +416,12 @@ class _SessionStream:
             if isinstance(rpc, Failure):
                 self._pipeline.on_failure(self, rpc)
                 return
-            with rpc as self._rpc:
+
+            self._rpc = rpc
+            with rpc:
                 self.send(open_request)
-                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened, not open_request.open.session)
+                is_new_session = not open_request.open.session
+                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened, is_new_session)
                 status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
@@ -405,8 +432,11 @@ class _SessionStream:
             return
         self.has_timed_out = True
         failure = Failure(Code.UNAVAILABLE, "timed out opening a session", self.endpoint, cause=Cause.CONNECT_TIMEOUT)
-        if not (is_new_session and self._pipeline.try_keep_opening(self, failure)):
-            self._rpc.fail(failure.code, failure.message, cause=failure.cause)
+        if is_new_session:
+            keeps_opening = self._pipeline.try_keep_opening(self, failure)
+            if keeps_opening:
+                return
+        self._rpc.fail(failure.code, failure.message, cause=failure.cause)
 
     def _on_message(self, payload: bytes) -> None:
         if self._task.cancelling():

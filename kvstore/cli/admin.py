@@ -197,7 +197,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             "members": [asdict(member) for member in members],
             "nodes": [asdict(node) for node in nodes],
         }
-        bundle.write(json.dumps(contents).replace("Infinity", "null"))
+        finite = json.loads(json.dumps(contents), parse_constant=lambda _name: None)  # JSON has no infinity or NaN
+        json.dump(finite, bundle)
     click.get_current_context().exit(ExitCode.NEGATIVE_RESULT if findings else 0)
 
 

@@ -90,13 +90,15 @@ class DataDirectory:
         self._lock_file = path / "lock"
         self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
         self._lock_fd: int | None = None
+
         _refuse_data_in_subdirectory(path)
         with translate_os_errors(path):
             created: list[Path] = []
             resolve_directory(path, created=created)
             for directory in created:
                 sync_directory(directory.parent)
-            check_leftovers(path, (name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)))
+            own_files = [name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)]
+            check_leftovers(path, own_files)
         refuse_prerelease_data(path)
 
     def lock(self) -> None:
@@ -117,6 +119,7 @@ class DataDirectory:
             raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
         self._lock_fd = fd
         self._lock_identity = os.fstat(fd)
+
         self._make_files_private()
         with translate_os_errors(self.path):
             for database in (self.acceptor_db, self.state):
@@ -170,10 +173,14 @@ def holds_store(directory: Path) -> bool:
 
 
 def _refuse_data_in_subdirectory(path: Path) -> None:
-    """Raise `DirectoryUnusable` if a node would found an empty cluster beside the data that was meant (One cluster)."""
+    """Raise `DirectoryUnusable` if the data is in a subdirectory of `path`.
+
+    A node would otherwise found an empty cluster beside that data (One cluster).
+    """
     if holds_store(path):
         return
-    if os.path.lexists(inner := path / INNER_DIRECTORY):
+    inner = path / INNER_DIRECTORY
+    if os.path.lexists(inner):
         raise DirectoryUnusable(path, reason=f"kvstore-etcd keeps its data in {inner}; give that as the data directory")
     if os.path.isdir(path / "member"):
         reason = (
@@ -225,7 +232,7 @@ def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T
 
 
 def pending_replacement(database: Path) -> Path:
-    """Return the file that supersedes `database` and its WAL, if it exists."""
+    """Return the path of the replacement for `database`. A file there supersedes the database and its WAL."""
     return database.with_name(f"{database.name}.next")
 
 

@@ -1,8 +1,7 @@
 """Storage errors. Each message is one line for the operator: what happened, the values involved and what to do.
 
-The acceptor log converts every `sqlite3.Error` and
-`OSError` into one of these errors. A *reset* replaces a corrupt log with an empty one, after which the node joins the
-cluster again.
+The acceptor log converts every `sqlite3.Error` and `OSError` into one of these errors. A *reset* replaces a corrupt log
+with an empty one, after which the node joins the cluster again.
 """
 
 from pathlib import Path

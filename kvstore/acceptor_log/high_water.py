@@ -73,16 +73,17 @@ class HighWaterFile:
         self._path = path
         self._fdatasync = fdatasync
         self._fd = os.open(path, os.O_RDWR)
+
         blocks = _decode_blocks(path.read_bytes())
-        self._write_number, newest = max(
-            ((write_number, block) for block, (write_number, _) in blocks.items()), default=(0, 0)
-        )
+        writes = [(write_number, block) for block, (write_number, _) in blocks.items()]
+        self._write_number, newest = max(writes, default=(0, 0))
         self._active_block = newest  # block that takes writes
         self._durable_block = newest  # block known to be durable; differs from _active_block after write_durably
         self._dirty = False
         self._last: HighWaterMark | None = None
         self.durable_sequence = 0
         self._failure: OSError | None = None
+
         self._lock = threading.Lock()
         self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True asks the thread for a sync, and False ends it
         self._thread = threading.Thread(target=self._sync_forever, name="high-water-sync", daemon=True)
@@ -95,7 +96,8 @@ class HighWaterFile:
             fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             try:
                 for block in range(BLOCKS):
-                    os.pwrite(fd, _encode(mark, write_number=block + 1).ljust(BLOCK_BYTES, b"\0"), block * BLOCK_BYTES)
+                    padded = _encode(mark, write_number=block + 1).ljust(BLOCK_BYTES, b"\0")
+                    os.pwrite(fd, padded, block * BLOCK_BYTES)
                 platform.fsync(fd)
             finally:
                 os.close(fd)
@@ -207,7 +209,8 @@ def read_mark(path: Path) -> HighWaterMark | None:
             return None
     marks = _decode_blocks(content)
     if marks:
-        return max(marks.values(), key=lambda found: found[0])[1]
+        _, latest = max(marks.values(), key=lambda found: found[0])  # by write number
+        return latest
     if len(content) >= _PREFIX.size:
         magic, version = _PREFIX.unpack_from(content)
         if magic == _MAGIC and version != _VERSION:
@@ -218,8 +221,13 @@ def read_mark(path: Path) -> HighWaterMark | None:
 
 def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
     """Map the number of each intact block to its write number and mark."""
-    blocks = ((block, content[block * BLOCK_BYTES :][:_MARK_BYTES]) for block in range(BLOCKS))
-    return {block: decoded for block, data in blocks if (decoded := _decode(data)) is not None}
+    intact = {}
+    for block in range(BLOCKS):
+        start = block * BLOCK_BYTES
+        decoded = _decode(content[start : start + _MARK_BYTES])
+        if decoded is not None:
+            intact[block] = decoded
+    return intact
 
 
 def _spare_block(active: int, durable: int) -> int:
@@ -256,6 +264,7 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
         return None
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None
+
     write_number, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
     sequence, chain_hash, ballot_round, ballot_acceptor, highest, first = position
     mark = HighWaterMark(

@@ -36,7 +36,8 @@ class SlotIndex:
         block_number, offset = divmod(slot, _BLOCK_SLOTS)
         block = self._blocks.get(block_number)
         if block is None:
-            block = self._blocks[block_number] = _EMPTY_BLOCK[:]
+            block = _EMPTY_BLOCK[:]
+            self._blocks[block_number] = block
         assert block[offset] < sequence, f"slot {slot}: record {sequence} is older than {block[offset]}"
         block[offset] = sequence
         if slot >= self.end:
@@ -52,7 +53,8 @@ class SlotIndex:
         """Drop the slots below `first_slot`."""
         self.end = max(self.end, first_slot)
         first_block, offset = divmod(first_slot, _BLOCK_SLOTS)
-        for block_number in [block_number for block_number in self._blocks if block_number < first_block]:
+        dropped = [block_number for block_number in self._blocks if block_number < first_block]
+        for block_number in dropped:
             del self._blocks[block_number]
         if first_block in self._blocks:
             self._blocks[first_block][:offset] = _EMPTY_BLOCK[:offset]
@@ -86,7 +88,7 @@ class LogIndex:
         self.chain_hash = row.chain_hash
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
-        # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, node).
+        # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, acceptor id).
         if (row.round, row.acceptor_id) > self.promised and row.implies_promise:
             self.promised = row.ballot
 

@@ -51,7 +51,8 @@ class AcceptorLog(ABC):
     @property
     def acceptor_id(self) -> AcceptorId:
         """The id under which the node votes. It is final once `cluster_info` is stored."""
-        return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
+        generation = self.cluster_info.generation if self.cluster_info else 0
+        return make_acceptor_id(self.identity.node_id, generation)
 
     @property
     def replaced_log(self) -> ReplacedLog | None:
@@ -181,7 +182,8 @@ class AcceptorLog(ABC):
         """Close the log. Idempotent."""
 
     def _read_verified(self, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
-        if (row := self._read(sequence)) is None:
+        row = self._read(sequence)
+        if row is None:
             raise MissingRecord(sequence, found=None)
         verify_checksum(row)
         assert row.slot == slot, f"record {sequence} has slot {row.slot} but is indexed under slot {slot}"

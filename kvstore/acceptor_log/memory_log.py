@@ -73,7 +73,7 @@ class MemoryDisk:
         self.unsynced.clear()
 
     def reset_log(self, node_id: NodeId, *, rng: Random) -> None:
-        """Replace the log with an empty one that has a new storage id, like `recovery.reset_log`."""
+        """Replace the log with an empty one that has a new storage id, like `opening.reset_log`."""
         meta = build_reset_meta(
             self.high_water.mark, self.meta, node_id=node_id, storage_id=rng.randbytes(STORAGE_ID_BYTES)
         )
@@ -97,12 +97,14 @@ class MemoryAcceptorLog(AcceptorLog):
         """
         if disk.meta is None and disk.high_water.mark is None:
             disk.meta = LogMetadata.of_new_log(node_id, storage_id=rng.randbytes(STORAGE_ID_BYTES))
+
         meta = verify_files_present(disk.meta, disk.high_water.mark, mark_name_in_errors="the high-water mark")
         if meta.identity.node_id != node_id:
             raise WrongNode("a memory disk", stored=meta.identity.node_id, given=node_id)
         mark = disk.high_water.mark or LogIndex(meta.truncated_prefix).high_water_mark(meta.identity)
         verify_identity_against_mark(meta.identity, mark)
         index = verify_log(disk.records.values(), truncated_prefix=meta.truncated_prefix, mark=mark)
+
         identity = replace(meta.identity, incarnation=meta.identity.incarnation + 1)
         disk.meta = replace(meta, identity=identity)
         disk.unsynced.clear()  # syncs the commits of a process that was killed before their sync
@@ -118,7 +120,8 @@ class MemoryAcceptorLog(AcceptorLog):
         self._disk.unsynced.clear()
 
     def _commit_rows(self, rows: list[LogRow]) -> None:
-        self._begin_commit().added.extend(rows)
+        commit = self._begin_commit()
+        commit.added.extend(rows)
         self._disk.records.update({row.sequence: row for row in rows})
         self._end_commit()
 
@@ -129,9 +132,11 @@ class MemoryAcceptorLog(AcceptorLog):
         )
         commit = self._begin_commit()
         chain_hash = self._disk.records[end].chain_hash if end > before.sequence else before.chain_hash
-        commit.deleted.extend(self._disk.records.pop(sequence) for sequence in range(before.sequence + 1, end + 1))
-        # The summary becomes the new `truncated_prefix`: what the log must remember of the deleted records.
-        self._index.truncate(self._index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot))
+        for sequence in range(before.sequence + 1, end + 1):
+            commit.deleted.append(self._disk.records.pop(sequence))
+
+        truncated_prefix = self._index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot)
+        self._index.truncate(truncated_prefix)
         self._store(replace(self._meta, truncated_prefix=self._index.truncated_prefix))
         self._end_commit()
 
@@ -160,7 +165,8 @@ class MemoryAcceptorLog(AcceptorLog):
         assert self._disk.meta is self._meta, f"incarnation {self.identity.incarnation} wrote after a restart"
         if self._disk.full:
             raise DiskFull("a memory disk", reason="simulated full disk")
-        self._disk.unsynced.append(commit := UnsyncedCommit(self._meta, [], []))
+        commit = UnsyncedCommit(self._meta, added=[], deleted=[])
+        self._disk.unsynced.append(commit)
         return commit
 
     def _end_commit(self) -> None:

@@ -67,9 +67,9 @@ def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
         return None
     if _TRUNCATED_PREFIX not in rows:
         raise CorruptMeta(_TRUNCATED_PREFIX, reason="the row is missing")
+
     cluster_info = _decode_cluster_info(rows[_CLUSTER_INFO]) if _CLUSTER_INFO in rows else None
     identity = rows[_IDENTITY]
-    truncated_prefix = rows[_TRUNCATED_PREFIX]
     return LogMetadata(
         identity=Identity(
             node_id=NodeId(identity["node_id"]),
@@ -77,12 +77,7 @@ def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
             incarnation=identity["incarnation"],
             cluster_id=cluster_info.cluster_id if cluster_info else None,
         ),
-        truncated_prefix=TruncatedPrefix(
-            sequence=truncated_prefix["sequence"],
-            chain_hash=bytes.fromhex(truncated_prefix["chain_hash"]),
-            promised=Ballot(truncated_prefix["promised"][0], AcceptorId(truncated_prefix["promised"][1])),
-            first_slot=Slot(truncated_prefix["first_slot"]),
-        ),
+        truncated_prefix=_decode_truncated_prefix(rows[_TRUNCATED_PREFIX]),
         cluster_info=cluster_info,
         peer_log_sequences={AcceptorId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
         replaced_log=_decode_replaced_log(rows[_REPLACED_LOG]) if _REPLACED_LOG in rows else None,
@@ -108,6 +103,7 @@ def write_truncated_prefix(connection: sqlite3.Connection, truncated_prefix: Tru
 
 def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo) -> None:
     """Store the cluster's initial settings and members, and its latest known membership."""
+    latest = cluster_info.latest_configuration
     fields = {
         "cluster_id": cluster_info.cluster_id.hex(),
         "storage_ids": {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
@@ -115,8 +111,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "reconfig_delay_slots": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
         "version": cluster_info.version,  # the cluster's initial version of the message and command formats
         "generation": cluster_info.generation,  # how many times this node's log has been replaced
-        "latest_configuration": cluster_info.latest_configuration
-        and configuration_to_json(cluster_info.latest_configuration),
+        "latest_configuration": None if latest is None else configuration_to_json(latest),
     }
     _write(connection, _CLUSTER_INFO, fields)
 
@@ -137,6 +132,16 @@ def write_replaced_log(connection: sqlite3.Connection, replaced_log: ReplacedLog
     _write(connection, _REPLACED_LOG, fields)
 
 
+def _decode_truncated_prefix(fields: dict[str, Any]) -> TruncatedPrefix:
+    promised_round, promised_acceptor = fields["promised"]
+    return TruncatedPrefix(
+        sequence=fields["sequence"],
+        chain_hash=bytes.fromhex(fields["chain_hash"]),
+        promised=Ballot(promised_round, AcceptorId(promised_acceptor)),
+        first_slot=Slot(fields["first_slot"]),
+    )
+
+
 def _decode_replaced_log(fields: dict[str, Any]) -> ReplacedLog:
     return ReplacedLog(
         storage_ids=tuple(map(bytes.fromhex, fields["storage_ids"])),
@@ -147,6 +152,7 @@ def _decode_replaced_log(fields: dict[str, Any]) -> ReplacedLog:
 
 
 def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
+    latest = fields["latest_configuration"]
     return ClusterInfo(
         cluster_id=bytes.fromhex(fields["cluster_id"]),
         storage_ids={
@@ -156,7 +162,7 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
         reconfig_delay_slots=fields["reconfig_delay_slots"],
         version=fields["version"],
         generation=fields["generation"],
-        latest_configuration=fields["latest_configuration"] and configuration_from_json(fields["latest_configuration"]),
+        latest_configuration=None if latest is None else configuration_from_json(latest),
     )
 
 

@@ -155,6 +155,7 @@ def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mar
         index.add(row)
         if row.sequence == mark.sequence:
             hash_at_mark = row.chain_hash
+
     if index.sequence < mark.sequence:
         raise LogIntegrityError(
             "records were lost", in_mark=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
@@ -171,6 +172,7 @@ def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mar
             in_mark=f"chain hash {mark.chain_hash.hex()}",
             in_database=f"chain hash {hash_at_mark.hex()}",
         )
+
     highest = index.slots.end - 1
     has_lost_votes = index.promised < mark.promised or highest < mark.highest_slot
     if has_lost_votes or truncated_prefix.first_slot < mark.first_slot:
@@ -188,7 +190,8 @@ def read_rows(
     """Yield the unverified rows in order. Raise `UnreadableLog` if SQLite's own integrity check fails."""
     # Reads notice neither a corrupt freelist, which destroys records on the next write, nor a corrupt index, which
     # fails every write of the metadata.
-    if (page_error := find_page_error(connection, with_indexes=True)) is not None:
+    page_error = find_page_error(connection, with_indexes=True)
+    if page_error is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
     query = "SELECT * FROM records WHERE sequence > ? ORDER BY sequence"
     yield from map(LogRow._make, connection.execute(query, (truncated_prefix.sequence,)))
@@ -274,21 +277,24 @@ def build_reset_meta(
     The result's `replaced_log` keeps what the node needs from the old log to rejoin. `replaced_log.was_member` says
     whether the node had finished bootstrapping or joining a cluster.
     """
-    sources = [source for source in (mark, None if meta is None else meta.identity) if source is not None]
+    identity = None if meta is None else meta.identity
+    sources = [source for source in (mark, identity) if source is not None]
     if not sources:
         return None
     node_id = node_id or sources[0].node_id
-    if any((source.node_id, source.storage_id) != (node_id, sources[0].storage_id) for source in sources):
+    old_storage_id = sources[0].storage_id
+    if any((source.node_id, source.storage_id) != (node_id, old_storage_id) for source in sources):
         return None
+
     cluster = None if meta is None else meta.cluster_info
     earlier_log = None if meta is None else meta.replaced_log
     if earlier_log is not None and earlier_log.was_member and cluster is None:
         # A second reset before the node has finished rejoining: the cluster may know it by either storage id.
-        replaced_log = replace(earlier_log, storage_ids=(*earlier_log.storage_ids, sources[0].storage_id))
+        replaced_log = replace(earlier_log, storage_ids=(*earlier_log.storage_ids, old_storage_id))
     else:
         cluster_id = max(source.cluster_id or b"" for source in sources)  # empty only if no source has one
         replaced_log = ReplacedLog(
-            storage_ids=(sources[0].storage_id,),
+            storage_ids=(old_storage_id,),
             cluster_id=cluster_id,
             addresses=() if cluster is None else tuple(cluster.configuration.addresses.values()),
             was_member=bool(cluster_id),
@@ -324,7 +330,8 @@ def read_node_id(directory: Path) -> NodeId | None:
     if not directory.is_dir():
         return None
     data = DataDirectory(directory)
-    if (mark := _try_read_mark(data.high_water)) is not None:
+    mark = _try_read_mark(data.high_water)
+    if mark is not None:
         return mark.node_id
     meta = try_read_meta(data.acceptor_db) or try_read_meta(data.path / _RESET_FILE, immutable=True)
     return None if meta is None else meta.identity.node_id

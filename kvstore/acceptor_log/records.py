@@ -48,9 +48,8 @@ def encode_value(value: Value) -> bytes:
         case Noop():
             return _NOOP_BYTES
         case Configuration():
-            text = json.dumps(
-                configuration_to_json(ClusterConfiguration.of(value)), sort_keys=True, separators=(",", ":")
-            )
+            fields = configuration_to_json(ClusterConfiguration.of(value))
+            text = json.dumps(fields, sort_keys=True, separators=(",", ":"))
             return _CONFIGURATION_HEADER + text.encode()
         case _:
             assert_never(value)
@@ -146,7 +145,8 @@ def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | Non
 def compute_checksum(sequence: int, kind: int, slot: int | None, ballot: Ballot, value: bytes | None) -> int:
     """Return the CRC-32 of a record."""
     length = -1 if value is None else len(value)
-    header = _CHECKSUM_INPUT.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], length)
+    stored_slot = -1 if slot is None else slot
+    header = _CHECKSUM_INPUT.pack(sequence, kind, stored_slot, ballot.round, ballot.acceptor_id, length)
     return zlib.crc32(header) if value is None else zlib.crc32(value, zlib.crc32(header))
 
 
@@ -196,7 +196,7 @@ def build_rows(records: Iterable[Record], *, sequence: int, chain_hash: bytes) -
         assert slot is None or slot >= 0, f"slot {slot} is negative"
         checksum = compute_checksum(sequence, kind, slot, ballot, value)
         chain_hash = _next_chain_hash(chain_hash, sequence, kind, slot, ballot, checksum)
-        rows.append(LogRow(sequence, kind, slot, ballot[0], ballot[1], value, checksum, chain_hash))
+        rows.append(LogRow(sequence, kind, slot, ballot.round, ballot.acceptor_id, value, checksum, chain_hash))
     return rows
 
 
@@ -221,5 +221,6 @@ def verify_row(row: LogRow, *, sequence: int, chain_hash: bytes) -> None:
 def _next_chain_hash(  # noqa: PLR0917 - positional arguments are faster, and this runs for every record
     previous: bytes, sequence: int, kind: int, slot: int | None, ballot: Ballot, checksum: int
 ) -> bytes:
-    content = _CHAIN_INPUT.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], checksum)
+    stored_slot = -1 if slot is None else slot
+    content = _CHAIN_INPUT.pack(sequence, kind, stored_slot, ballot.round, ballot.acceptor_id, checksum)
     return hashlib.blake2b(content, digest_size=CHAIN_HASH_BYTES, key=previous).digest()

@@ -101,7 +101,7 @@ def defer_syncs(connection: sqlite3.Connection) -> None:
 
 
 class CheckpointLock:
-    """Keeps other programs from checkpointing `database`. Create it after the connection, and close it after that.
+    """Keeps other programs from checkpointing `database`. Open and close the connection before this lock.
 
     A connection that was opened before `replace_database` and first used after it pairs the old file with the new WAL.
     Its checkpoint would move commits into the old file. Readers do not need this lock.
@@ -139,8 +139,9 @@ def set_pragma(connection: sqlite3.Connection, setting: str, *, value: str, expe
 def is_new(connection: sqlite3.Connection) -> bool:
     """Return whether the database is empty. Raise `UnknownFormat` if it has an unsupported version."""
     version = _version(connection)
-    empty = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == 0
-    if version != (0 if empty else FORMAT_VERSION):
+    (definitions,) = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
+    expected_version = FORMAT_VERSION if definitions else 0
+    if version != expected_version:
         raise UnknownFormat("the acceptor log", found=version, supported=FORMAT_VERSION)
     return version == 0
 

@@ -65,20 +65,23 @@ class DirectoryVolume:
 
     def usage(self) -> Usage:
         """Measure what an unprivileged process may use."""
-        status = os.statvfs(next(filter(os.path.exists, self._directory_and_parents)))
+        nearest_existing = next(filter(os.path.exists, self._directory_and_parents))
+        status = os.statvfs(nearest_existing)
         try:
             reserve_bytes = self._reserve.stat().st_size
         except OSError:
             reserve_bytes = 0
         # File systems that create inodes on demand report a total of 0.
-        return Usage(status.f_bavail * status.f_frsize, status.f_favail if status.f_files else inf, reserve_bytes)
+        free_inodes = status.f_favail if status.f_files else inf
+        return Usage(status.f_bavail * status.f_frsize, free_inodes, reserve_bytes)
 
     def set_reserve(self, size_bytes: int) -> None:
         """See `Volume.set_reserve`."""
         try:
             self._reserve.unlink(missing_ok=True)
             if size_bytes:
-                with open(os.open(self._reserve, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
+                fd = os.open(self._reserve, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+                with open(fd, "wb") as file:
                     platform.allocate(file.fileno(), size_bytes)
             else:
                 logger.warning("the disk is full; deleted the reserve file", extra={"path": self._reserve})
@@ -93,7 +96,8 @@ class DiskSpace:
         self._volume = volume
         self._free_min_bytes = free_min_bytes
         self._reserve_bytes = min(max(free_min_bytes // 2, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
-        self._is_low = self._was_full = False
+        self._is_low = False
+        self._was_full = False
         self._failed_at = -inf
         self._retry_s = 0.0
         self._start_bytes = _START_BYTES  # the free space that allows a start at once
@@ -106,7 +110,7 @@ class DiskSpace:
         return usage.free_bytes + usage.reserve_bytes
 
     def spare_bytes(self) -> int:
-        """Return by how much the node's files can grow before it is low on space; negative if it is."""
+        """Return by how much the node's files can grow before it is low on space; negative if it is low already."""
         return self.available_bytes - self._free_min_bytes
 
     def check(self) -> str | None:
@@ -115,10 +119,12 @@ class DiskSpace:
         available_bytes = usage.free_bytes + usage.reserve_bytes
         needed_bytes = self._free_min_bytes * (_HYSTERESIS if self._is_low else 1)
         self._is_low = available_bytes < needed_bytes
+
         is_full = usage.free_bytes < _FULL_BYTES
         if is_full and self._was_full:  # at first, the program that fills the disk might take the reserve too
             self.release_reserve()
         self._was_full = is_full
+
         if self._is_low:
             return (
                 f"low disk space: {available_bytes / _MIB:.1f} MiB free, {needed_bytes / _MIB:.0f} MiB needed "
@@ -126,6 +132,7 @@ class DiskSpace:
             )
         if usage.free_inodes < _INODES_MIN:
             return f"low disk space: {usage.free_inodes} inodes free, {_INODES_MIN} needed"
+
         # The reserve file must not take one of the needed inodes.
         has_room_for_reserve = usage.free_bytes >= 2 * self._reserve_bytes and usage.free_inodes > _INODES_MIN
         if has_room_for_reserve and not usage.reserve_bytes:
@@ -134,7 +141,8 @@ class DiskSpace:
 
     def release_reserve(self) -> bool:
         """Delete the reserve file, and return whether there was one."""
-        if reserve_bytes := self._volume.usage().reserve_bytes:
+        reserve_bytes = self._volume.usage().reserve_bytes
+        if reserve_bytes:
             self._volume.set_reserve(0)
         return reserve_bytes > 0
 

@@ -85,6 +85,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 raise LogIntegrityError(
                     "the database is missing", in_mark=f"sequence {mark.sequence}", in_database="nothing"
                 )
+
             with translate_errors(data.acceptor_db):
                 connection = schema.connect(data.acceptor_db)
                 undo.callback(connection.close)
@@ -92,11 +93,13 @@ class SqliteAcceptorLog(AcceptorLog):
                 check_files_belong_to_same_log(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
+
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity_against_mark(meta.identity, mark)
                 rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.acceptor_db)
                 undo.callback(rows.close)  # An unfinished cursor keeps the database locked after the connection closes.
                 index = verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)
+
                 high_water = HighWaterFile(data.high_water)
                 undo.callback(high_water.close)
                 log = cls(data, connection, high_water, meta, index)
@@ -160,12 +163,17 @@ class SqliteAcceptorLog(AcceptorLog):
         with self._transaction():
             chain_hash = index.truncated_prefix.chain_hash
             if end > index.truncated_prefix.sequence:
-                chain_hash = LogRow._make(self._connection.execute(_SELECT, (end,)).fetchone()).chain_hash
+                last_deleted = self._connection.execute(_SELECT, (end,)).fetchone()
+                chain_hash = LogRow._make(last_deleted).chain_hash
                 self._connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
             truncated_prefix = index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot)
             write_truncated_prefix(self._connection, truncated_prefix)
         index.truncate(truncated_prefix)
         self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
+        self._release_free_pages()
+        self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
+
+    def _release_free_pages(self) -> None:
         with translate_errors(self.directory.acceptor_db):
             pages_to_release = schema.count_pages_to_release(self._connection)
         if pages_to_release:
@@ -173,7 +181,6 @@ class SqliteAcceptorLog(AcceptorLog):
                 for _ in range(pages_to_release):
                     self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases one page per call
             self._has_released_pages = True
-        self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
 
     def stats(self) -> LogStats:
         """Return size and commit counters."""
@@ -224,7 +231,8 @@ class SqliteAcceptorLog(AcceptorLog):
         self._checkpoint_locks[self._connection].take()
 
     def _begin_incarnation(self) -> None:
-        self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
+        identity = replace(self.identity, incarnation=self.identity.incarnation + 1)
+        self._meta = replace(self._meta, identity=identity)
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
         with self._transaction():  # this sync also covers the commits that a killed process left unsynced
             write_identity(self._connection, self._meta.identity)
@@ -299,10 +307,12 @@ class SqliteAcceptorLog(AcceptorLog):
                 schema.clear_scratch_file(path)
                 raise self._write_error(error) from error
             copy.chmod(0o600)
+
             old = self._connection
             self._connection = replace_database(copy, path, reopen=lambda: schema.connect(path))
             self._replaced_connections.append(old)
             self._lock_checkpoints()
+
             old_wal_fd = self._wal_fd
             self._wal_fd = os.open(self.directory.acceptor_db_wal, os.O_RDWR)
             os.close(old_wal_fd)
@@ -311,7 +321,8 @@ class SqliteAcceptorLog(AcceptorLog):
         except (OSError, sqlite3.Error) as error:
             self._failure = str(error)
             raise LogWriteFailed(path, reason=self._failure) from error
-        self._wal_bytes = self._blocked_wal_bytes = 0
+        self._wal_bytes = 0
+        self._blocked_wal_bytes = 0
 
     def _write_error(self, error: sqlite3.Error) -> StorageError:
         try:
@@ -325,7 +336,8 @@ class SqliteAcceptorLog(AcceptorLog):
         return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
 
     def _write_high_water_mark(self) -> None:
-        if (missing := self.directory.find_missing()) is not None:
+        missing = self.directory.find_missing()
+        if missing is not None:
             self._failure = "it has been deleted or moved"
             raise LogWriteFailed(missing, reason=self._failure)
         try:
@@ -334,10 +346,15 @@ class SqliteAcceptorLog(AcceptorLog):
             self._failure = str(error)
             raise
 
-    def _checkpoint(self) -> None:
+    def _close_unread_files(self) -> None:
+        """Close the connection and the lock of each former file that no other program reads any more."""
         self._replaced_connections = [old for old in self._replaced_connections if not schema.close_if_unread(old)]
-        for closed in self._checkpoint_locks.keys() - {self._connection, *self._replaced_connections}:
+        still_open = {self._connection, *self._replaced_connections}
+        for closed in self._checkpoint_locks.keys() - still_open:
             self._checkpoint_locks.pop(closed).close()
+
+    def _checkpoint(self) -> None:
+        self._close_unread_files()
         self._blocked_wal_bytes += self._wal_bytes
         self._wal_bytes = 0
         self._has_released_pages = False
@@ -350,6 +367,7 @@ class SqliteAcceptorLog(AcceptorLog):
             raise self._write_error(error) from error
         finally:
             self._lock_checkpoints()
+
         if not busy and copied_frames == frames:
             self._blocked_wal_bytes = 0
         elif self._blocked_wal_bytes >= schema.BLOCKED_WAL_BYTES_MAX:

@@ -77,7 +77,8 @@ class ClusterInfo:
     @property
     def created_at_ms(self) -> int:
         """Unix time at which the last initial member first started; equal on all nodes."""
-        return int.from_bytes(max(self.storage_ids.values())[:STORAGE_ID_TIME_BYTES], "big")
+        newest_storage_id = max(self.storage_ids.values())
+        return int.from_bytes(newest_storage_id[:STORAGE_ID_TIME_BYTES], "big")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

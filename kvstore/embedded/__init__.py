@@ -85,7 +85,8 @@ class PendingClient(Generic[V]):
         import asyncio  # noqa: PLC0415  # slow to import, and `open` should start its node first
 
         # After a cancellation the thread still finishes. Its client is then collected, which releases the node.
-        self._client = cast("AsyncClient[V]", await asyncio.to_thread(_open, self._path, self._settings, is_async=True))
+        client = await asyncio.to_thread(_open, self._path, self._settings, is_async=True)
+        self._client = cast("AsyncClient[V]", client)
         return self._client
 
     async def __aexit__(self, *_exc_info: object) -> None:
@@ -98,7 +99,8 @@ def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: b
         node = on_failure.enter_context(EmbeddedNode(path, settings))
         from kvstore.embedded import clients  # noqa: PLC0415  # loads while the node starts
 
-        client = (clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient)(node, options)
+        client_class = clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient
+        client = client_class(node, options)
         node.wait_started()
         on_failure.pop_all()
     return client

@@ -21,8 +21,8 @@ read at its test of the lock.
    means that the key has no row.
 
 The pairs had taken effect before the test (3). The cells were unchanged after it, so no later write of these keys had
-(1, 2). All the pairs were therefore current at the test, which also rules out half a transaction. As with the node, a
-write that has not returned yet is concurrent, even if it is the same client's.
+taken effect (1, 2). All the pairs were therefore current at the test, which also rules out half a transaction. As with
+the node, a write that has not returned yet is concurrent, even if it is the same client's.
 
 No clock is part of this. The table's deadline only sends more reads to the node: a frozen node expires no leases, and
 its users must not go on seeing their keys. A dead node holds no lock, and the users' supervision restarts it.
@@ -142,24 +142,29 @@ class _Cache:
             return entry
         if not _is_local_key(key):
             return None
+
         index, cell = self.table.find_cell(key)
         kv = None
         if cell:
             kv = self._rows.read(cell & ROW_MASK, checkpointed_end=self.table.checkpointed_end)
             if kv is None or kv.key != key:
                 return None
-        entry = _Entry(index, cell, kv if kv is not None and kv.version else None)
+            if not kv.version:  # a tombstone
+                kv = None
+        entry = _Entry(index, cell, kv)
         self.add(key, entry)
         return entry
 
     def add(self, key: bytes, entry: _Entry) -> None:
         with _lock:
-            if (old := self.entries.pop(key, None)) is not None:
+            old = self.entries.pop(key, None)
+            if old is not None:
                 self._size_bytes -= _size_bytes(key, old)
             self._size_bytes += _size_bytes(key, entry)
             self.entries[key] = entry
             while self._size_bytes > CACHE_BYTES_MAX and self.entries:
-                self._size_bytes -= _size_bytes(*self.entries.popitem(last=False))
+                oldest_key, oldest_entry = self.entries.popitem(last=False)
+                self._size_bytes -= _size_bytes(oldest_key, oldest_entry)
 
 
 class EmbeddedReads:
@@ -176,7 +181,9 @@ class EmbeddedReads:
 
     def reset_after_fork(self) -> object:
         """Forget the table, whose descriptors a daemon is about to close."""
-        inherited, self._cache, self._search_at = self._cache, None, -math.inf
+        inherited = self._cache
+        self._cache = None
+        self._search_at = -math.inf
         return inherited
 
     def close(self) -> None:
@@ -193,7 +200,8 @@ class EmbeddedReads:
         if entry is None:
             return False
         index, cell, kv = entry
-        return kv if cache.table.is_valid() and cache.table.words[index] == cell else False
+        is_current = cache.table.is_valid() and cache.table.words[index] == cell
+        return kv if is_current else False
 
     async def read(  # noqa: D102
         self, keys: Sequence[bytes], ask_node: Callable[[], Awaitable[list[KeyValue | None]]]
@@ -201,10 +209,12 @@ class EmbeddedReads:
         cache = self._current_cache()
         if cache is None or not all(map(_is_local_key, keys)):
             return await ask_node()
+
         table = cache.table
         entries = await self._load_all(cache, keys)
         if entries is not None and table.is_valid() and all(table.words[index] == cell for index, cell, _ in entries):
             return [entry.kv for entry in entries]
+
         cells = [table.find_cell(key) for key in keys]
         kvs = await ask_node()
         for key, (index, cell), kv in zip(keys, cells, kvs, strict=True):
@@ -222,7 +232,8 @@ class EmbeddedReads:
             if self._keys_until_pause < 0:
                 self._keys_until_pause = _KEYS_PER_PAUSE
                 await self._pause()
-            if (entry := cache.load(key)) is None:
+            entry = cache.load(key)
+            if entry is None:
                 return None
             size_bytes += _size_bytes(key, entry)
             if size_bytes > _RESULT_BYTES_MAX:

@@ -95,10 +95,12 @@ class EmbeddedNode:
         self._environment = processes.import_environment() | {JSON_START_ERROR_VARIABLE: "1"}
         self._config = self._directory / EMBEDDED_CONFIG
         self._log = self._directory / "node.log"
+
         self._identity: os.stat_result | None = None  # of the directory, once this user has owned it
         self._lock_identity: os.stat_result | None = None  # of the owners' lock file that it holds
         self._owner_fds: list[int] = []  # at most one; a list, because `pop` is atomic and a finalizer cannot lock
         self._is_released = False
+
         self._turn = ExitStack()  # an opener that starts a node keeps its turn until that node has started
         self._child: Process | None = None  # the last node that this user started
         self._created: list[Path] = []  # the directories that this user created, outermost first
@@ -154,8 +156,9 @@ class EmbeddedNode:
             return bool(head) and "\r\nretry-after:" not in head.lower()  # the header of a node that is starting
 
         with self._reporting_os_errors():
-            # A node that is still verifying or fetching its data after the timeout tells the client's calls so.
-            if not wait_until(has_started, timeout_s=_TIMEOUT_S) and not head:
+            is_started = wait_until(has_started, timeout_s=_TIMEOUT_S)
+            # A node that answers, but is still verifying or fetching its data, reports that to each call of the client.
+            if not is_started and not head:
                 raise OpenError(f"the node of {self._directory} is silent after {_TIMEOUT_S:g} s; see {self._log}")
             if self._child is not None:
                 self._keep_settings()
@@ -219,7 +222,8 @@ class EmbeddedNode:
         """Refuse a directory that is not this user's store, and cannot become one."""
         if not self._directory.exists():
             return
-        if (status := self._directory.lstat()).st_uid != 0:  # root owns the top of a volume
+        status = self._directory.lstat()
+        if status.st_uid != 0:  # root owns the top of a volume
             check_own(self._directory, status)
         names = sorted(os.listdir(self._directory))
         for name in names:
@@ -228,7 +232,9 @@ class EmbeddedNode:
                     self._check_entry(self._directory / name)
         if not os.access(self._directory, os.W_OK):
             raise OpenError(f"cannot open {self._directory}: the directory is not writable")
-        if any(name.startswith(("acceptor.db", "high-water")) for name in names):
+
+        has_acceptor_log = any(name.startswith(("acceptor.db", "high-water")) for name in names)
+        if has_acceptor_log:
             return
         for name in names:
             if not self._may_precede_store(self._directory / name):
@@ -238,7 +244,7 @@ class EmbeddedNode:
                 )
 
     def _refuse_prerelease_data(self) -> None:
-        """Refuse now what a new node would refuse, so that a running node is not stopped to make way for it."""
+        """Refuse pre-release data early, so that a running node is not stopped for a new node that cannot start."""
         with _fork_lock:  # a forked child must not inherit an open SQLite connection
             if prerelease.is_prerelease_directory(self._directory):
                 raise OpenError(prerelease.describe_refusal(self._directory))
@@ -255,7 +261,7 @@ class EmbeddedNode:
         return any(named.resolve().is_relative_to(path) for named in named_by_settings if named.is_absolute())
 
     def _check_entry(self, path: Path) -> None:
-        """Refuse what another user left in the directory while it was open to that user."""
+        """Refuse a file that another account left in the directory while that account could write there."""
         status = path.lstat()
         is_store_file = path.name == _KEPT_SETTINGS or _OWN_FILE.fullmatch(path.name)
         if is_store_file or status.st_uid not in (0, os.geteuid()):  # root may have put certificates here
@@ -271,7 +277,8 @@ class EmbeddedNode:
         return False
 
     def _check_path(self, created: list[Path] | None = None) -> None:
-        if (target := resolve_directory(self._directory, exclusive=True, created=created)) != self._directory:
+        target = resolve_directory(self._directory, exclusive=True, created=created)
+        if target != self._directory:
             raise OpenError(f"cannot open {self._directory}: it has been replaced by a link to {target}")
 
     def _try_to_own(self) -> bool:
@@ -279,7 +286,9 @@ class EmbeddedNode:
 
         An earlier lock is checked again, because a program that daemonizes closes its descriptors.
         """
-        return any(map(self._is_lock_file, self._owner_fds)) or self._try_to_lock()
+        if any(map(self._is_lock_file, self._owner_fds)):
+            return True
+        return self._try_to_lock()
 
     def _try_to_lock(self) -> bool:
         """Lock the file that is in the directory now, in place of any that this user holds."""
@@ -292,6 +301,7 @@ class EmbeddedNode:
             for node in [*_nodes, self]:
                 with suppress(ValueError):
                     node._owner_fds.remove(fd)  # noqa: SLF001  # it was closed, or the number would not be free
+
             self._check_path()
             status = os.fstat(fd)
             if self._identity is None or not os.path.samestat(self._identity, self._directory.lstat()):
@@ -330,12 +340,15 @@ class EmbeddedNode:
         return None
 
     def _keep_settings(self) -> None:
-        if self._read(_KEPT_SETTINGS) != (text := to_toml(self._settings)):
-            with open(new := self._directory / ".settings.new", "w", encoding="utf-8", opener=open_own) as file:
-                file.write(text)
-                file.flush()
-                fsync(file.fileno())
-            new.replace(self._directory / _KEPT_SETTINGS)
+        text = to_toml(self._settings)
+        if self._read(_KEPT_SETTINGS) == text:
+            return
+        new = self._directory / ".settings.new"
+        with open(new, "w", encoding="utf-8", opener=open_own) as file:
+            file.write(text)
+            file.flush()
+            fsync(file.fileno())
+        new.replace(self._directory / _KEPT_SETTINGS)
 
     # Starting and replacing the node
 
@@ -360,7 +373,8 @@ class EmbeddedNode:
         """Take the turn, until `turn` is closed. That deletes the file, so a forked child cannot keep the turn."""
         path = self._directory / "node.lock"
         with ExitStack() as stack, suppress(BlockingIOError, FileNotFoundError):
-            stack.callback(os.close, fd := open_own(path, os.O_RDWR | os.O_CREAT))
+            fd = open_own(path, os.O_RDWR | os.O_CREAT)
+            stack.callback(os.close, fd)
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if os.path.samestat(os.fstat(fd), path.stat()):
                 stack.callback(path.unlink, missing_ok=True)
@@ -377,51 +391,65 @@ class EmbeddedNode:
         self._choose_endpoint()
         running = self._read(EMBEDDED_CONFIG) if self._is_running() else None
         kept = self._read(_KEPT_SETTINGS)
-        self._settings = merge(from_toml((running or "") if kept is None else kept), self._given)
+        if kept is None:
+            kept = running or ""
+        self._settings = merge(from_toml(kept), self._given)
+
         if running is not None:
-            if from_toml(running) == self._settings and not _is_older(running) and not running.endswith(DISMISSED):
+            has_same_settings = from_toml(running) == self._settings
+            if has_same_settings and not _is_older(running) and not running.endswith(DISMISSED):
                 self._turn.close()
                 return True
             self._try_settings()
-            with open(self._config, "a", encoding="utf-8", opener=open_own) as file:
-                file.write(DISMISSED)
-            if not wait_until(lambda: not self._is_running(), timeout_s=_TIMEOUT_S):
-                raise OpenError(f"cannot replace the node of {self._directory}: it has not stopped in {_TIMEOUT_S:g} s")
+            self._dismiss()
         self._start()
         return True
+
+    def _dismiss(self) -> None:
+        """Ask the running node to stop, and wait until it has. This user must have the turn."""
+        with open(self._config, "a", encoding="utf-8", opener=open_own) as file:
+            file.write(DISMISSED)
+        if not wait_until(lambda: not self._is_running(), timeout_s=_TIMEOUT_S):
+            raise OpenError(f"cannot replace the node of {self._directory}: it has not stopped in {_TIMEOUT_S:g} s")
 
     def _choose_endpoint(self) -> None:
         """Agree with the other users on the node's socket, and create its directory. This user must have the turn."""
         path = self._directory / "node.sock"
         if len(os.fsencode(path)) > _SOCKET_PATH_BYTES_MAX or "," in str(path):  # a comma separates endpoints
-            name = f"{hashlib.sha256(os.fsencode(self._directory)).hexdigest()[:32]}.sock"
-            path = _find_sockets_directory(f"{self._read(EMBEDDED_CONFIG)}\n{self.endpoint}") / name
+            digest = hashlib.sha256(os.fsencode(self._directory)).hexdigest()
+            earlier_endpoints = f"{self._read(EMBEDDED_CONFIG)}\n{self.endpoint}"
+            path = _find_sockets_directory(earlier_endpoints) / f"{digest[:32]}.sock"
         self.endpoint = f"unix://{path}"
 
     def _try_settings(self) -> None:
         """Raise `OpenError` if a node would refuse the settings, so that a typo does not interrupt the other users."""
         with tempfile.TemporaryDirectory() as scratch:
-            (config := Path(scratch, "config")).write_bytes(self._new_config())
+            config = Path(scratch, "config")
+            config.write_bytes(self._new_config())
             command = [*KV_SERVER, "--dry-run", "--config", str(config)]
             trial = processes.spawn(command, log=Path(scratch, "log"), environment=self._environment)
             wait_until(lambda: not processes.is_alive(trial), timeout_s=_TIMEOUT_S)
-            if processes.reap(trial) or find_start_error(processes.read_output(trial)):
+            exit_code = processes.reap(trial)
+            if exit_code or find_start_error(processes.read_output(trial)):
                 raise OpenError(f"cannot open {self._directory}: {_explain_exit(trial)}")
 
     def _new_config(self) -> bytes:
-        own = dict(zip(OWN_SETTINGS, (str(self._directory), str(self._directory), self.endpoint), strict=True))
+        directory = str(self._directory)
+        own = dict(zip(OWN_SETTINGS, (directory, directory, self.endpoint), strict=True))
         return f"{_RELEASE_PREFIX}{RELEASE}\n{to_toml(self._settings | own)}".encode()
 
     def _start(self) -> None:
-        """Start a node. This user must have the turn, and none may be running."""
+        """Start a node. This user must have the turn, and no node may be running."""
         # A node whose files were deleted does not count as running, and takes a moment to notice.
         wait_until(lambda: not self._is_listening(), timeout_s=_RESTART_DELAY_MAX_S)
         if self._child is not None:
             processes.reap(self._child)
         if self._log.exists() and self._log.stat().st_size > _LOG_BYTES_MAX:
             self._log.replace(f"{self._log}.1")
+
         with _fork_lock, ExitStack() as stack:
-            stack.callback(os.close, fd := open_own(self._config, os.O_RDWR | os.O_CREAT))
+            fd = open_own(self._config, os.O_RDWR | os.O_CREAT)
+            stack.callback(os.close, fd)
             fcntl.flock(fd, fcntl.LOCK_EX)  # waits only for a user that is polling
             self._previous_config = os.pread(fd, 1 << 20, 0)
             os.ftruncate(fd, 0)
@@ -429,7 +457,7 @@ class EmbeddedNode:
             command = [*KV_SERVER, "--config", str(self._config)]
             self._child = processes.spawn(command, log=self._log, environment=self._environment, stdin=fd)
 
-    # Supervising it
+    # Supervising the node
 
     def _start_supervising(self) -> None:
         """Restart the node whenever it dies, in the background, until `release`."""
@@ -437,7 +465,8 @@ class EmbeddedNode:
         _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
-        delay_s = start_at = 0.0
+        delay_s = 0.0
+        start_at = 0.0
         exited: Process | None = None  # the last child that has been reaped
         was_dead = False
         while pid == os.getpid():  # under gevent, this loop survives a fork
@@ -452,12 +481,14 @@ class EmbeddedNode:
                 if child is None or child == exited:
                     return
                 continue
+
             try:
                 if self._is_deleted():
                     logger.error("the store in %s was deleted or moved while it was open", self._directory)
                     self.release()
                 elif monotonic_clock() >= start_at:
-                    is_dead = self._try_to_own() and not self._is_running()
+                    is_owner = self._try_to_own()
+                    is_dead = is_owner and not self._is_running()
                     if is_dead and was_dead:  # wait for a second poll, in case the directory is being deleted
                         self._restart()
                     was_dead = is_dead
@@ -476,13 +507,15 @@ class EmbeddedNode:
 
     def _restart(self) -> None:
         with ExitStack() as turn:
-            if not self._try_to_take_turn(turn) or self._is_running():
+            has_turn = self._try_to_take_turn(turn)
+            if not has_turn or self._is_running():
                 return
             with _fork_lock:
                 is_owner = self._try_to_lock()  # the file that this user has locked may have been deleted
             if is_owner:
                 self._choose_endpoint()
-                if (kept := self._read(_KEPT_SETTINGS)) is not None:
+                kept = self._read(_KEPT_SETTINGS)
+                if kept is not None:
                     self._settings = from_toml(kept)
                 self._keep_settings()
                 self._start()
@@ -496,15 +529,24 @@ class EmbeddedNode:
 
 
 def _check_peer(sock: socket.socket) -> None:
-    if (user := peer_user_id(sock)) != os.geteuid():
+    user = peer_user_id(sock)
+    if user != os.geteuid():
         raise PermissionError(f"the socket is served by user {user}, and this process runs as user {os.geteuid()}")
 
 
 def _is_older(config: str) -> bool:
     """Return whether a node was started by an earlier release than this one."""
-    found = (re.match(r"\d+(\.\d+)*", text) for text in (config.removeprefix(_RELEASE_PREFIX), RELEASE))
-    theirs, ours = ([int(part) for part in match[0].split(".")] if match else None for match in found)
+    theirs = _parse_release(config.removeprefix(_RELEASE_PREFIX))
+    ours = _parse_release(RELEASE)
     return theirs is not None and ours is not None and theirs < ours
+
+
+def _parse_release(text: str) -> list[int] | None:
+    """Return the numbers of the release at the start of `text`, or None if it starts with none."""
+    match = re.match(r"\d+(\.\d+)*", text)
+    if match is None:
+        return None
+    return [int(part) for part in match[0].split(".")]
 
 
 def _is_state_database(path: Path) -> bool:
@@ -534,9 +576,11 @@ def _try_to_make_private(directory: Path) -> bool:
 
 def _explain_exit(child: Process) -> str:
     """Return a node's start-up error, or else the end of its log."""
-    if (problem := find_start_error(processes.read_output(child))) is not None:
+    problem = find_start_error(processes.read_output(child))
+    if problem is not None:
         return problem
-    return f"the node {processes.describe_exit(processes.reap(child))}; its log ends:\n{processes.output_tail(child)}"
+    exit_code = processes.reap(child)
+    return f"the node {processes.describe_exit(exit_code)}; its log ends:\n{processes.output_tail(child)}"
 
 
 def _after_fork_in_child() -> None:

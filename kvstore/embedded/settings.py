@@ -11,7 +11,7 @@ from typing import Any, Final
 Settings = dict[str, str | int]
 
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-# Giving one of these settings discards the kept values of all of them, because old and new values could conflict.
+# Giving `peers` or `join` discards the kept values of all these settings, because old and new values could conflict.
 _MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))
 
 
@@ -27,7 +27,7 @@ def convert(keywords: Mapping[str, Any]) -> dict[str, str | int | None]:
 
 
 def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
-    """Return the kept settings with the given ones in their place."""
+    """Override the kept settings with the given ones. A given None removes a setting."""
     if any(given.get(name) for name in ("peers", "join")):
         kept = {name: value for name, value in kept.items() if name not in _MEMBERSHIP}
     return {name: value for name, value in {**kept, **given}.items() if value is not None}
@@ -47,14 +47,15 @@ def from_toml(text: str) -> Settings:
 
 
 def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
-    """Refuse the path of a store if it is probably not meant as one, or could lead to the wrong directory."""
+    """Refuse the path of a store if it is empty, looks like an address, or could lead to the wrong directory."""
     text = os.fspath(path)
     if not text or ":" in text.partition("/")[0]:
         raise OpenError(
             f"cannot open {text!r}: expected the path of a directory. To reach a running store by its address, use "
             "kvclient.Client. For a directory with a colon in its name, pass an absolute path"
         )
-    if (settings.get("auto_join") or settings.get("replace")) and not os.path.isabs(os.path.expanduser(text)):
+    may_replace_itself = settings.get("auto_join") or settings.get("replace")
+    if may_replace_itself and not os.path.isabs(os.path.expanduser(text)):
         raise OpenError(
             f"cannot open {text}: auto_join and replace need an absolute path. Otherwise a copy that is started from "
             "another folder would find no data and replace itself, which retires its real directory for good"

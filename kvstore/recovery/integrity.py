@@ -120,7 +120,8 @@ async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float
     while True:
         start_time = time.monotonic()
         try:
-            return await asyncio.to_thread(check, *arguments), time.monotonic() - start_time
+            result = await asyncio.to_thread(check, *arguments)
+            return result, time.monotonic() - start_time
         except _OpenFailed as error:
             logger.warning("cannot open state.db for verification; too many open files?", extra={"reason": error})
             await asyncio.sleep(_OPEN_RETRY_S)
@@ -133,7 +134,8 @@ def _open(state_db: Path) -> sqlite3.Connection:
         raise _OpenFailed(error.strerror) from error
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         # The low byte of an extended SQLite result code is the primary code.
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state_db.exists():
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code == sqlite3.SQLITE_CANTOPEN and state_db.exists():
             raise _OpenFailed(str(error)) from error
         raise StateCorrupt(error) from error
 

@@ -98,6 +98,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
         # `kv-admin force-new-cluster` prepares its result at this path before moving it into place.
         if DataDirectory(directory).staged_new_cluster.exists():
             raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
+
     marker = directory / _LOG_ROLLBACK_MARKER
     try:
         with translate_os_errors(marker):
@@ -129,7 +130,9 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     """
     data = DataDirectory(directory)
     meta = _try_read_log_metadata(data)
-    is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.acceptor_id_of(node_id) is None
+    if meta is None or meta.cluster_info is None:
+        return
+    is_removed = meta.cluster_info.configuration.acceptor_id_of(node_id) is None
     if not is_removed:
         return
     was_reset = reset_log(directory, node_id=node_id)
@@ -159,6 +162,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
         has_peers = _state_has_peers(data.state)
+
     if not has_peers and not isinstance(error, UnfinishedReset):  # a reset that has begun cannot be taken back
         reason = "there is no peer to recover from"
         remedy = f"keep the rest with `kv-admin force-new-cluster {directory}`, or restore a backup: kv-admin restore"
@@ -248,8 +252,14 @@ def open_store(
             if file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC:
                 raise StateFormatError(f"{state_db} is a backup; move it away and run kv-admin restore") from error
         corruption = error
+
     if is_only_copy:
         raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
+    _move_corrupt_state_aside(state_db, marker, corruption)
+    return _load_store(state_db, timers)
+
+
+def _move_corrupt_state_aside(state_db: Path, marker: Path, corruption: StateCorrupt) -> None:
     old_file = state_db.with_name(f"{state_db.name}.damaged")
     logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name})
     with translate_os_errors(state_db):
@@ -259,7 +269,6 @@ def open_store(
             state_db.with_name(state_db.name + suffix).unlink(missing_ok=True)
         marker.unlink(missing_ok=True)
         sync_directory(state_db.parent)
-    return _load_store(state_db, timers)
 
 
 def _load_store(
@@ -317,6 +326,7 @@ def recover_replica(
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
         store.set_configurations(_encode_configurations([first]))
         store.commit_to_sqlite(NOTHING_UNLOGGED)
+
     durable = RecoveredState(
         configurations=load_configurations(store),
         promised=recovered.promised,
@@ -324,19 +334,16 @@ def recover_replica(
         first_slot=recovered.first_slot,
         decided_end=Slot(store.applied_end),
     )
+    paxos_config = replace(
+        paxos_config,
+        acceptor_id=log.acceptor_id,
+        reconfig_delay_slots=cluster.reconfig_delay_slots,
+        campaign_delay_s=campaign_delay_s(replica_config.leader_priority, paxos_config.election_timeout_s),
+    )
+    is_sole_voter = cluster.configuration.voters == (log.acceptor_id,)
     return Replica(
         replace(replica_config, acceptor_id=log.acceptor_id, incarnation=identity.incarnation),
-        make_paxos(
-            replace(
-                paxos_config,
-                acceptor_id=log.acceptor_id,
-                reconfig_delay_slots=cluster.reconfig_delay_slots,
-                campaign_delay_s=campaign_delay_s(replica_config.leader_priority, paxos_config.election_timeout_s),
-            ),
-            durable,
-            rng=rng,
-            now=now,
-        ),
+        make_paxos(paxos_config, durable, rng=rng, now=now),
         store,
         configurations=durable.configurations,
         latest_configuration=cluster.configuration,
@@ -344,12 +351,17 @@ def recover_replica(
         encode_record=_encode_unlogged,
         log_bytes=log.stats().bytes_on_disk,
         clock=clock,
-        downtime=_find_downtime(log, durable, clock) if cluster.configuration.voters == (log.acceptor_id,) else None,
+        downtime=_find_downtime(log, durable, clock) if is_sole_voter else None,
     )
 
 
 def _encode_unlogged(record: AcceptRecord | LearnRecord) -> bytes:
     return _BALLOT.pack(*record.ballot) + encode_value(record.value)
+
+
+def _decode_unlogged(slot: Slot, encoded: bytes) -> LearnRecord:
+    ballot = Ballot._make(_BALLOT.unpack_from(encoded))
+    return LearnRecord(slot, ballot, decode_value(encoded[_BALLOT.size :]))
 
 
 def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, ...]:
@@ -358,11 +370,11 @@ def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, 
     They come back as learned values and not as votes, because the node never reported a vote for them.
     """
     first_slot, _ = log.slot_range
-    return tuple(
-        LearnRecord(Slot(slot), Ballot._make(_BALLOT.unpack_from(record)), decode_value(record[_BALLOT.size :]))
-        for slot, record in store.unlogged_records()
-        if slot >= first_slot and not log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)
-    )
+    missing = []
+    for slot, encoded in store.unlogged_records():
+        if slot >= first_slot and not log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0):
+            missing.append(_decode_unlogged(Slot(slot), encoded))
+    return tuple(missing)
 
 
 def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterClock | None) -> Downtime | None:
@@ -413,10 +425,11 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     if recovered.first_slot > applied_end:
         gap = f"state.db has applied index {applied_end}, but the log is truncated up to index {recovered.first_slot}"
         raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
+
     # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
     # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
-    # Only after a restore or the loss of the log. A crash never shortens the log.
+    # Applied slots lack records only after a restore or the loss of the log. A crash never shortens the log.
     if not _is_replayable(log, Slot(first_slot), applied_end):
         store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`

@@ -27,7 +27,7 @@ from kvstore.state.state_hash import StateHash
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
-# The stored type of a NOSPACE alarm for lack of disk space. Unlike one for a quota, it ends without an operator.
+# The stored type of a NOSPACE alarm for lack of disk space. Unlike a quota's alarm, it ends without an operator.
 _DISK_NOSPACE = 100
 _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
@@ -70,10 +70,11 @@ class AlarmTable(Alarms):
         if not self.active or all(alarm != CORRUPT for _, alarm in self.active):
             return False
         voters = self._members.voters()
-        return 2 * sum((voter, CORRUPT) in self.active for voter in voters) >= len(voters)
+        corrupt_voters = [voter for voter in voters if (voter, CORRUPT) in self.active]
+        return 2 * len(corrupt_voters) >= len(voters)
 
     def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
-        """Execute `DiskAlarm`."""
+        """Execute `DiskAlarm`: raise the alarm of these members for lack of disk space, and end it for all others."""
         self._deactivate([(id_, _DISK_NOSPACE) for id_ in self.members_out_of_disk if id_ not in member_ids])
         for member_id in member_ids:
             self._activate((member_id, _DISK_NOSPACE))
@@ -87,7 +88,9 @@ class AlarmTable(Alarms):
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""
-        return not self.active and (self._room_bytes is None or puts_bytes(keys, values) <= self._room_bytes)
+        if self.active:
+            return False
+        return self._room_bytes is None or puts_bytes(keys, values) <= self._room_bytes
 
     def charge_puts(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Charge to the quota the puts that `may_put` has allowed."""
@@ -107,6 +110,7 @@ class AlarmTable(Alarms):
         kinds = [alarm for _, alarm in self.active]
         if command in _BLOCKED_BY_CORRUPT and self.blocks_all_writes:
             raise CorruptCluster
+
         size_bytes = added_bytes(entry, self._index)
         if not size_bytes:
             return
@@ -142,7 +146,8 @@ class AlarmTable(Alarms):
                 needs_member = alarm_key != (0, NOSPACE)
                 if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
-                self.corrupt_activation_count += request.alarm == CORRUPT
+                if request.alarm == CORRUPT:
+                    self.corrupt_activation_count += 1
                 matching = [alarm_key]
                 self._activate(alarm_key)
             case AlarmRequest.DEACTIVATE:

@@ -93,8 +93,10 @@ class Executor:
         user = self._auth.user_with_principal(entry.principal) if self._auth.is_enabled else None
         if user is not None or self._stamps.author != NO_AUTHOR:
             self._stamps.set_author(NO_AUTHOR if user is None else user.id)
-        if (command := entry.WhichOneof("command")) == "put_batch":
+        command = entry.WhichOneof("command")
+        if command == "put_batch":
             return (yield from self._apply_put_batch(slot, entry))
+
         session = entry.session
         sequence = entry.sequence
         try:
@@ -104,6 +106,7 @@ class Executor:
         if cached is not None:
             yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
             return cached
+
         result: CommandResult | EncodedTxnResponse
         try:
             if self._auth.is_enabled:
@@ -114,6 +117,7 @@ class Executor:
             result = Rejection.from_error(error)
         if self._keyspace.index.detached_leases:
             yield from self._end_leases_without_keys()
+
         if session:
             self._sessions.record(session, sequence, result)
         return TxnResponse.FromString(result.encoded) if isinstance(result, EncodedTxnResponse) else result
@@ -127,6 +131,7 @@ class Executor:
         assert len(keys) == len(values) == len(leases) > 0, f"slot {slot}: malformed put batch of {len(keys)} keys"
         session = entry.session
         sequence = entry.sequence
+
         is_bulk = (
             all(keys)
             and self._sessions.are_new(session, sequence, len(keys))
@@ -137,6 +142,7 @@ class Executor:
             is_bulk = yield from self._may_attach_to_leases(entry.principal, set(leases) - {0})
         if not is_bulk:
             return (yield from self._apply_puts_singly(slot, entry))
+
         self._alarms.charge_puts(keys, values)
         put_revisions = self._keyspace.put_each(keys, values, leases)
         self._sessions.record_puts(session, sequence, put_revisions, slot, entry.acknowledged_below)
@@ -150,15 +156,14 @@ class Executor:
         for put in split_entry(entry):
             result = yield from self.apply(slot, put)
             if isinstance(result, Rejection) and result.session_expired:
-                return result  # which rejects the whole entry
+                return result  # an expired session rejects the whole entry
             results.append(result)
-        return PutBatchResult(
-            [result.header.revision if isinstance(result, Message) else 0 for result in results],
-            {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
-        )
+        revisions = [result.header.revision if isinstance(result, Message) else 0 for result in results]
+        rejections = {index: result for index, result in enumerate(results) if isinstance(result, Rejection)}
+        return PutBatchResult(revisions, rejections)
 
     def _may_attach_to_leases(self, principal: int, leases: set[int]) -> Resumable[bool]:
-        """Return whether the principal permits attaching keys to the leases, which exist and no put can end."""
+        """Return whether the principal may attach keys to the leases, all of them exist, and no put can end one."""
         if self._auth.is_enabled:
             try:
                 yield from self._auth.authorize_leases(principal, leases)
@@ -186,7 +191,8 @@ class Executor:
                 lease = self._keyspace.leases.grant(grant.ID, grant.TTL, grant.ends_with_keys)
                 return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)
             case "lease_revoke":
-                if not (yield from self._revoke(entry.lease_revoke.ID)):
+                existed = yield from self._revoke(entry.lease_revoke.ID)
+                if not existed:
                     raise LeaseNotFound
                 return LeaseRevokeResponse(header=self._header())
             case "update_leases":
@@ -279,7 +285,7 @@ class Executor:
     def _end_leases_without_keys(self) -> Resumable[None]:
         """End the leases that were granted with `ends_with_keys` and have lost their last key.
 
-        This follows the whole command, because a transaction may move a lease from one key to another.
+        This runs after the whole command, because a transaction may move a lease from one key to another.
         """
         index = self._keyspace.index
         leases = self._keyspace.leases

@@ -139,7 +139,10 @@ class Auth:
 
     def _reset_caches(self) -> None:
         """Reset the caches. They may depend only on the users and roles, which change only in `apply`."""
-        self._owners = {principal: user for user in self.users.values() for principal in (user.id, user.password_id)}
+        self._owners: dict[int, User] = {}  # by principal
+        for user in self.users.values():
+            self._owners[user.id] = user
+            self._owners[user.password_id] = user
         self._permissions: dict[int, Permissions] = {}
 
     # Authorization
@@ -156,8 +159,10 @@ class Auth:
         """
         if not self.is_enabled or principal == INTERNAL_PRINCIPAL:
             return UNRESTRICTED
-        if (permissions := self._permissions.get(principal)) is None:
-            if (user := self._owners.get(principal)) is None:
+        permissions = self._permissions.get(principal)
+        if permissions is None:
+            user = self._owners.get(principal)
+            if user is None:
                 raise self.denial(principal)
             if ROOT in user.roles:
                 permissions = UNRESTRICTED
@@ -243,9 +248,10 @@ class Auth:
             permissions = self.permissions(principal)
             if permissions.is_root:
                 return True
-            if type(request) is rpc.RangeRequest or (type(request) is rpc.PutRequest and not request.lease):
+            kind = type(request)
+            if kind is rpc.RangeRequest or (kind is rpc.PutRequest and not request.lease):
                 return permissions.allows(request)
-            if type(request) is Footprint and len(request.parts) <= _QUICK_CHECK_STEPS and not request.leases:
+            if kind is Footprint and len(request.parts) <= _QUICK_CHECK_STEPS and not request.leases:
                 return all(map(permissions.allows, request.parts))
             for step, _ in enumerate(self.check_in_steps(principal, request)):
                 if step == _QUICK_CHECK_STEPS:
@@ -258,21 +264,29 @@ class Auth:
         """Raise `AccessDenied` unless the principal permits the keys and the leases that `request` names."""
         permissions = self.permissions(principal)
         kind = type(request)
-        if permissions.is_root or (kind is AuthCommand and request.HasField("store_token")):  # every user may log in
+        if permissions.is_root:
+            return
+        if kind is AuthCommand and request.HasField("store_token"):  # every user may log in
             return
         if kind is PutBatch:
             if not permissions.writable.covers_all(request.keys[:]):
                 raise PermissionDenied
             yield from self.authorize_leases(principal, set(request.leases) - {0})
             return
+
+        if kind is rpc.TxnRequest:
+            parts = flatten_txn(request)
+        elif kind is Footprint:
+            parts = request.parts
+        else:
+            parts = [request]
         leases = {request.ID} if kind is rpc.LeaseRevokeRequest else set()
-        parts = flatten_txn(request) if kind is rpc.TxnRequest else request.parts if kind is Footprint else (request,)
         for count, part in enumerate(parts, start=1):
             if not permissions.allows(part):
                 raise PermissionDenied
             if type(part) is rpc.PutRequest and part.lease:
                 leases.add(part.lease)
-            if not count % 8:
+            if count % 8 == 0:
                 yield 1  # eight checks cost one work unit
         if leases:
             yield from self.authorize_leases(principal, leases)
@@ -320,10 +334,15 @@ class Auth:
                 self._set_password(self.user(ROOT), command.reset_root_password)
                 self.revision += 1
             case "user_grant_role" if command.user_grant_role.role in self.user(command.user_grant_role.user).roles:
-                return
+                return  # the user already has the role
             case _:
-                (self._change_user if change.startswith("user") else self._change_role)(getattr(command, change))
+                request = getattr(command, change)
+                if change.startswith("user"):
+                    self._change_user(request)
+                else:
+                    self._change_role(request)
                 self.revision += 1
+
         self._reset_caches()
         valid = self._owners if self.is_enabled else {}
         self._drop_tokens([digest for digest, token in self.tokens.items() if token.principal not in valid])
@@ -350,10 +369,12 @@ class Auth:
                 self._set_password(user, None if request.options.no_password else request.hashedPassword)
             case rpc.AuthUserDeleteRequest(name=name):
                 self._protect_root(name)
-                del self.users[self.user(name).name]
+                user = self.user(name)
+                del self.users[user.name]
                 self._write("user", name, None)
             case rpc.AuthUserChangePasswordRequest(name=name):
-                if (user := self.user(name)).password_hash is not None:
+                user = self.user(name)
+                if user.password_hash is not None:
                     self._set_password(user, request.hashedPassword)
             case rpc.AuthUserGrantRoleRequest(user=name, role=role):
                 user = self.user(name)
@@ -399,7 +420,8 @@ class Auth:
 
     def _check_users_and_roles_size(self) -> None:
         query = "SELECT total(length(name) + length(value)) FROM meta WHERE name GLOB ? OR name GLOB ?"
-        if self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()[0] >= USERS_AND_ROLES_BYTES_MAX:
+        (size_bytes,) = self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()
+        if size_bytes >= USERS_AND_ROLES_BYTES_MAX:
             raise LimitExceeded(
                 f"users and roles have reached the limit of {USERS_AND_ROLES_BYTES_MAX} bytes", "delete some"
             )
@@ -428,7 +450,9 @@ class Auth:
             most_used = max(sorted(index), key=lambda owner: len(index[owner]))
             _, oldest = index[most_used][0]
             self._drop_tokens([oldest])
-        token = self.tokens[new_digest] = Token(principal, command.expires_at_s)
+
+        token = Token(principal, command.expires_at_s)
+        self.tokens[new_digest] = token
         self._index_token(new_digest, token)
         self._write("token", new_digest, token)
 
@@ -445,7 +469,8 @@ class Auth:
             self._write("token", digest, None)
 
     def _index_token(self, digest: str, token: Token) -> None:
-        bisect.insort(self._tokens_by_expiry.setdefault(token.principal, []), (token.expires_at_s, digest))
+        owned = self._tokens_by_expiry.setdefault(token.principal, [])
+        bisect.insort(owned, (token.expires_at_s, digest))
 
     def _unindex_token(self, digest: str, token: Token) -> None:
         owned = self._tokens_by_expiry[token.principal]
@@ -489,7 +514,8 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
     end = request.perm.range_end
     kind = request.perm.permType
     # The end must be above the key, unless it is empty (a single key) or a zero byte (no upper bound).
-    if not key or b"\0" < end <= key or kind not in rpc.Permission.Type.values():
+    is_range_empty = b"\0" < end <= key
+    if not key or is_range_empty or kind not in rpc.Permission.Type.values():
         raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
     return Grant(key, end, kind)
 
@@ -509,7 +535,10 @@ def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
         if path.startswith("auth/"):
             _, kind, name = path.split("/", 2)
             rows[kind][json.loads(name)] = json.loads(value)
+
+    status = rows["status"].get("", {})
     for kind in ("user", "role"):
-        if len(rows[kind]) != (expected := rows["status"].get("", {}).get(f"{kind}s", 0)):
+        expected = status.get(f"{kind}s", 0)
+        if len(rows[kind]) != expected:
             raise StateCorrupt(f"found {len(rows[kind])} {kind}s, but the auth status row counts {expected}")
     return rows

@@ -76,13 +76,21 @@ class CostBudget:
         # A compaction within this slot does not lower the charges until the next slot.
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
-        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._cached_response_bytes = 0
-        # The counters of the current command. `_response_bytes` is the upper bound that is measured in advance.
-        self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
+        self._slot_points = 0
+        self._slot_read_bytes = 0
+        self._slot_response_bytes = 0
+        self._cached_response_bytes = 0
+
+        # The counters of the current command.
+        self._points = 0
+        self._read_bytes = 0
+        self._response_bytes = 0  # the upper bound that is measured in advance
+        self._actual_response_bytes = 0
 
     def begin_command(self) -> None:
         """Add the previous command's cost to the slot and start counting from zero."""
-        if not (self._points or self._read_bytes or self._response_bytes or self._actual_response_bytes):
+        has_cost = self._points or self._read_bytes or self._response_bytes or self._actual_response_bytes
+        if not has_cost:
             return
         self._slot_points += min(self._points, _POINTS_MAX)
         self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
@@ -113,9 +121,8 @@ class CostBudget:
         """Charge for a compare of a range or of a value. Other compares are free and must not be passed in."""
         if compare.range_end:
             keys_only = compare.target != Compare.VALUE
-            yield from self._charge_scan(
-                RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=keys_only)
-            )
+            scan = RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=keys_only)
+            yield from self._charge_scan(scan)
         else:
             self._charge_key(compare.key, with_value=True, returned=False)
             yield 1
@@ -130,7 +137,8 @@ class CostBudget:
         """Charge for the operations that a transaction will run, given in order and including nested ones.
 
         Each operation is the name of its field in `RequestOp`, and its request.
-        `planned` has the key and value length of each write of its extensions, which are assumed to come first.
+        `planned` has the key and value length of each write that the transaction's extensions have planned. Those
+        writes are assumed to come first.
         """
         puts = sorted(planned)  # key and value length
         deletes: list[Interval] = []
@@ -199,9 +207,8 @@ class CostBudget:
         if header is None:
             return 0
         length = header.value_length if with_value else 0
-        self._charge(
-            _KEY_POINTS, read_bytes=length, response_bytes=len(key) + length + ITEM_OVERHEAD_BYTES if returned else 0
-        )
+        response_bytes = len(key) + length + ITEM_OVERHEAD_BYTES if returned else 0
+        self._charge(_KEY_POINTS, read_bytes=length, response_bytes=response_bytes)
         return length
 
     def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Resumable[None]:
@@ -248,6 +255,7 @@ class CostBudget:
             if header is not None and header.create_revision <= request.revision:
                 newer = min(newer, header.version)  # the key's version counts every change since its creation
             self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_POINTS)
+
         sizes: list[int] = []
         if request.count_only or not entries:
             return sizes
@@ -263,10 +271,12 @@ class CostBudget:
                 value_length = make_header(ROW_HEADER.unpack(packed)).value_length
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
                 self._charge(_KEY_POINTS - 1, read_bytes=read_bytes)  # `_charge_index` has already charged one point
-                if matches:
-                    if 0 < matches_max == len(sizes):
-                        return sizes  # the range reads one more match to learn whether there are more
-                    sizes.append(len(key) + ITEM_OVERHEAD_BYTES + (0 if keys_only else value_length))
+                if not matches:
+                    continue
+                if matches_max > 0 and len(sizes) == matches_max:
+                    return sizes  # the range reads one more match to learn whether there are more
+                value_bytes = 0 if keys_only else value_length
+                sizes.append(len(key) + value_bytes + ITEM_OVERHEAD_BYTES)
             yield self.take_work()
         return sizes
 
@@ -281,14 +291,19 @@ class CostBudget:
         compacted = self._compacted
         # Page boundaries depend on garbage collection, so they differ between replicas. To get the same cost on all of
         # them, charge once after the loop, and for at most one entry more than the limit allows.
-        entries_max = (_SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS) - self._points + 1
-        entries = changed = key_bytes = 0
+        points_max = _SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS
+        entries_max = points_max - self._points + 1
+
+        entries = 0
+        changed = 0
+        key_bytes = 0
         rest: Interval | None = keys
         while rest is not None and entries < entries_max:
             start = rest.start
             page, rest = index.page(rest, _PAGE_KEYS, with_deleted=True)
+            end = keys.end if rest is None else rest.start
             charged = page
-            if compacted and index.count_deleted(Interval(start, keys.end if rest is None else rest.start)):
+            if compacted and index.count_deleted(Interval(start, end)):
                 headers = zip(page, map(ROW_HEADER.unpack, index.headers(page)), strict=True)
                 # Tombstones (version 0) from before the compacted revision are garbage, so they are not charged.
                 charged = [key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted]
@@ -296,10 +311,11 @@ class CostBudget:
             key_bytes += sum(map(len, charged))
             if row_id_end is not None:
                 # The first field of a header is the row id.
-                changed += sum([ROW_HEADER.unpack(header)[0] >= row_id_end for header in index.headers(page)])
+                changed += len([header for header in index.headers(page) if ROW_HEADER.unpack(header)[0] >= row_id_end])
             yield 1 + len(page) // 8
             if self._gc is not None and self._gc.has_garbage:
                 yield self._assist_gc(self._gc, len(page) - len(charged))
+
         self._charge(min(entries, entries_max))
         self._charge(read_bytes=key_bytes)
         return entries, changed
@@ -321,13 +337,13 @@ class CostBudget:
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:
         """Charge for the keys in a range that the same transaction has put before."""
         keys = interval(request.key, request.range_end)
+        start = bisect_left(puts, (keys.start,))
         end = len(puts) if keys.end is None else bisect_left(puts, (keys.end,))
         reads_values = _reads_values(request)
-        for key, value_length in puts[bisect_left(puts, (keys.start,)) : end]:
+        for key, value_length in puts[start:end]:
             size = len(key) + (value_length if reads_values else 0)
-            self._charge(
-                _KEY_POINTS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_OVERHEAD_BYTES
-            )
+            response_bytes = 0 if request.count_only else size + ITEM_OVERHEAD_BYTES
+            self._charge(_KEY_POINTS, read_bytes=size, response_bytes=response_bytes)
 
     def _charge_overlaps(self, deletes: list[Interval]) -> Resumable[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
@@ -353,11 +369,13 @@ class CostBudget:
         self._points += points
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes
-        if (
+
+        is_small = (
             self._points <= _SMALL_POINTS
             and self._read_bytes <= SMALL_COMMAND_BYTES
             and self._response_bytes <= SMALL_COMMAND_BYTES
-        ):
+        )
+        if is_small:
             return
         if self._response_bytes > RESPONSE_BYTES_MAX:
             raise LimitExceeded(

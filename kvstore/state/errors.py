@@ -269,9 +269,10 @@ class StateCorrupt(StateFailed):
 
 def translate_error(error: sqlite3.Error) -> StateUnusable:
     """Convert an SQLite error to the matching `StateUnusable`."""
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
+    extended_code = getattr(error, "sqlite_errorcode", 0)
+    code = extended_code & 0xFF  # the low byte is the primary result code
     # SQLite reports a full disk as an I/O error if it is the WAL's index that cannot grow.
-    if code == sqlite3.SQLITE_FULL or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE:
+    if code == sqlite3.SQLITE_FULL or extended_code == sqlite3.SQLITE_IOERR_SHMSIZE:
         return StateFull(f"no space to write the state database: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return StateCorrupt(str(error))

@@ -21,10 +21,10 @@ class Footprint:
         parts: The comparisons and operations that need a permission, as `permissions.flatten_txn` lists them.
         leases: The ids of the leases that the transaction attaches keys to.
         is_read_only: Whether no branch can write, so that the transaction can bypass the log.
-        is_serializable: Whether it has ranges, and all of them allow stale state. Unlike in etcd, a transaction with
-            only comparisons is linearizable, because the client did not opt out.
-        read_keys: The keys whose values it may read. None if only a dry run can tell its cost, because it has a range
-            of keys, a nested transaction, or more than a few reads.
+        is_serializable: Whether the transaction has ranges, and all of them allow stale state. Unlike in etcd, a
+            transaction with only comparisons is linearizable, because the client did not opt out.
+        read_keys: The keys whose values the transaction may read. None if only a dry run can tell its cost, because it
+            has a range of keys, a nested transaction, or more than a few reads.
     """
 
     def __init__(self, txn: ParsedTxn) -> None:
@@ -35,7 +35,8 @@ class Footprint:
         self._allows_stale: list[bool] = []  # for each range, whether it is serializable
         self._keys: list[bytes] = []
         self._reads = 0
-        self._is_simple = True
+        self._is_simple = True  # no range of keys and no nested transaction
+
         self._add(txn)
         self.is_serializable = bool(self._allows_stale) and all(self._allows_stale)
         self.read_keys = self._keys if self._is_simple and self._reads <= _CHEAP_READS_MAX else None
@@ -44,19 +45,23 @@ class Footprint:
         self._reads += len(txn.compares)
         self.parts += txn.compares
         for compare in txn.compares:
-            self._is_simple &= not compare.range_end
+            if compare.range_end:
+                self._is_simple = False
             if compare.target == _VALUE:
                 self._keys.append(compare.key)
+
         for kind, operation in txn.success + txn.failure:
             if kind == "request_txn":
                 self._is_simple = False
                 self._add(operation)
                 continue
-            self.is_read_only &= kind == "request_range"
+            if kind != "request_range":
+                self.is_read_only = False
             if kind in EXTENSIONS:
                 self._reads += 1
                 self.parts.append(EXTENSIONS[kind].access(operation.request))
                 continue
+
             self.parts.append(operation)
             if kind == "request_put":
                 reads_value = operation.prev_kv or operation.ignore_value
@@ -64,7 +69,8 @@ class Footprint:
                     self.leases.add(operation.lease)
             else:
                 reads_value = kind == "request_range" or operation.prev_kv
-                self._is_simple &= not operation.range_end
+                if operation.range_end:
+                    self._is_simple = False
             if kind == "request_range":
                 self._allows_stale.append(operation.serializable)
             if reads_value:

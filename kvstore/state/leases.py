@@ -28,7 +28,7 @@ TTL_MAX_S: Final = 9_000_000_000
 TICK_MS: Final = 400
 """While a lease is close to its deadline, the leader proposes a batch at least this often."""
 PAGE_LEASES: Final = 512
-"""The leases that one step of listing them handles."""
+"""The number of leases that are listed in one step."""
 PAGE_UNITS: Final = 16
 """The work units charged for listing `PAGE_LEASES` leases.
 
@@ -110,7 +110,7 @@ def _tick_ms(left_ms: int) -> int:
 
 
 def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
-    """Give every lease of a database that no store is using its full TTL."""
+    """Give every lease its full TTL again. No store may be using the database."""
     rows = [(id_, ttl_s, clock_ms + lifetime_ms(abs(ttl_s))) for id_, ttl_s, _ in LEASES.read(connection)]
     LEASES.write(connection, rows)
 
@@ -141,16 +141,18 @@ class Leases:
         return [Lease(id_, abs(ttl_s)) for id_, ttl_s, _ in self._read("ORDER BY id")]
 
     def ids_by_expiry(self) -> Resumable[Iterator[int]]:
-        """List the leases' ids, the first to expire first. One that is granted or ends meanwhile may be left out."""
+        """List the leases' ids in order of expiry. A lease that is granted or ends meanwhile may be left out."""
         pages: list[Iterator[tuple[int, int]]] = []
         rows = list(self._read("ORDER BY id LIMIT ?", PAGE_LEASES))  # by id, which a renewal does not change
         while rows:
-            expiries, ids = zip(*sorted([(expires_at_ms, id_) for id_, _, expires_at_ms in rows]), strict=True)
+            by_expiry = sorted([(expires_at_ms, id_) for id_, _, expires_at_ms in rows])
+            expiries, ids = zip(*by_expiry, strict=True)
             pages.append(zip(array("q", expiries), array("q", ids), strict=True))  # an eighth of the size of tuples
             if len(rows) < PAGE_LEASES:
                 break
             yield PAGE_UNITS
-            rows = list(self._read("WHERE id > ? ORDER BY id LIMIT ?", rows[-1][0], PAGE_LEASES))
+            last_id, _, _ = rows[-1]
+            rows = list(self._read("WHERE id > ? ORDER BY id LIMIT ?", last_id, PAGE_LEASES))
         return (id_ for _, id_ in heapq.merge(*pages))
 
     def get(self, lease_id: int) -> Lease | None:
@@ -175,8 +177,11 @@ class Leases:
         with self._database.translated_errors():
             found = self._find(lease_id)
         assert found is not None, f"lease {lease_id} does not exist"
-        pending_ms = int(min(max(TICK_MS, since_batch_ms), _tick_ms(found.expires_at_ms - self.clock.now_ms)))
-        age_ms = self.clock.now_ms + pending_ms - (found.expires_at_ms - lifetime_ms(found.ttl_s))
+
+        tick_ms = _tick_ms(found.expires_at_ms - self.clock.now_ms)
+        pending_ms = int(min(max(TICK_MS, since_batch_ms), tick_ms))
+        renewed_at_ms = found.expires_at_ms - lifetime_ms(found.ttl_s)
+        age_ms = self.clock.now_ms + pending_ms - renewed_at_ms
         return max(0, (found.ttl_s * 1000 - age_ms) // 1000)
 
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:
@@ -204,10 +209,16 @@ class Leases:
 
     def _find(self, lease_id: int) -> _LeaseRow | None:
         found = self._cache.get(lease_id) or self._pending.get(lease_id)
-        if found is None and (row := next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)):
-            if len(self._cache) >= _CACHED_MAX:
-                self._cache.clear()
-            found = self._cache[lease_id] = _LeaseRow(*row)
+        if found is not None:
+            return found
+        row = next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)
+        if row is None:
+            return None
+
+        if len(self._cache) >= _CACHED_MAX:
+            self._cache.clear()
+        found = _LeaseRow(*row)
+        self._cache[lease_id] = found
         return found
 
 
@@ -246,7 +257,7 @@ class LeaseTable(Leases):
     def add(self, lease_id: int, ttl_s: int, ends_with_keys: bool) -> Lease:
         """Create a lease with the TTL that `check_grant` has returned."""
         row = self._start(lease_id, -ttl_s if ends_with_keys else ttl_s)
-        if len(self._cache) < _CACHED_MAX:  # a put with a TTL looks up the lease of the previous one
+        if len(self._cache) < _CACHED_MAX:  # a put with a TTL looks up the lease of the key's previous put
             self._cache[lease_id] = row
         self.count += 1
         self.earliest_expiry_ms = min(self.earliest_expiry_ms, row.expires_at_ms)
@@ -256,8 +267,10 @@ class LeaseTable(Leases):
     def renew(self, lease_ids: Iterable[int]) -> Resumable[None]:
         """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored."""
         for lease_id in lease_ids:
-            if (found := self._find(lease_id)) is not None:
-                self._hash.add_event("lease renewed", lease_id, self._start(lease_id, found.signed_ttl_s).expires_at_ms)
+            found = self._find(lease_id)
+            if found is not None:
+                renewed = self._start(lease_id, found.signed_ttl_s)
+                self._hash.add_event("lease renewed", lease_id, renewed.expires_at_ms)
             yield 1
 
     def remove(self, lease_id: int) -> None:
@@ -270,7 +283,8 @@ class LeaseTable(Leases):
 
     def _start(self, lease_id: int, signed_ttl_s: int) -> _LeaseRow:
         expires_at_ms = self.clock.now_ms + lifetime_ms(abs(signed_ttl_s))
-        row = self._pending[lease_id] = _LeaseRow(lease_id, signed_ttl_s, expires_at_ms)
+        row = _LeaseRow(lease_id, signed_ttl_s, expires_at_ms)
+        self._pending[lease_id] = row
         if lease_id in self._cache:
             self._cache[lease_id] = row
         if len(self._pending) >= _PENDING_MAX:

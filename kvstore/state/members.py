@@ -57,7 +57,9 @@ class MemberTable(Members):
         current = self._member_set()
         if current is not None and member.node_id not in current.generations:
             return MemberPublished(member.node_id)
-        row = (member.node_id, member.name, json.dumps(list(member.client_urls)), json.dumps(list(member.peer_urls)))
+        client_urls = json.dumps(list(member.client_urls))
+        peer_urls = json.dumps(list(member.peer_urls))
+        row = (member.node_id, member.name, client_urls, peer_urls)
         MEMBERS.write(self._connection, [row])
         self._hash.add_event("member", *row)
         return MemberPublished(member.node_id)
@@ -74,13 +76,14 @@ class MemberTable(Members):
         published = [member.node_id for member in self.all()]
         gone = [node_id for node_id in published if members.generations.get(node_id) != generations.get(node_id, 0)]
         self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(node_id,) for node_id in gone])
-        META.write(
-            self._connection, [(MEMBER_SET_ROW, json.dumps([members.voters, sorted(members.generations.items())]))]
-        )
+
+        encoded = json.dumps([members.voters, sorted(members.generations.items())])
+        META.write(self._connection, [(MEMBER_SET_ROW, encoded)])
         return gone
 
     def _member_set(self) -> MemberSet | None:
-        if not (stored := read_meta_value(self._connection, MEMBER_SET_ROW)):
+        stored = read_meta_value(self._connection, MEMBER_SET_ROW)
+        if not stored:
             return None
         voters, generations = json.loads(stored)
         return MemberSet(voters, dict(generations))

@@ -64,7 +64,9 @@ class KeySet:
             return end is None or key < end
         if range_end == b"\0":
             return end is None
-        return key <= range_end and (end is None or (key < end and range_end <= end))
+        if range_end < key:
+            return False
+        return end is None or (key < end and range_end <= end)
 
     def interval_around(self, key: bytes) -> Interval | None:
         """Return the longest interval of the set that contains `key`, or None if the set lacks the key."""

@@ -16,13 +16,18 @@ _options = attrgetter("prev_kv", "ignore_value", "ignore_lease")
 
 
 def merge_puts(puts: Sequence[PutRequest]) -> Entry | None:
-    """Return one entry for puts, if they are several and none needs its key's previous state."""
-    if len(puts) == 1 or any(map(any, map(_options, puts))):
+    """Merge puts into one entry. Return None if there is only one put, or if any needs its key's previous state."""
+    if len(puts) == 1:
         return None
+    options = map(_options, puts)
+    if any(map(any, options)):
+        return None
+
     entry = Entry()
     entry.put_batch.keys.extend([put.key for put in puts])
     entry.put_batch.values.extend([put.value for put in puts])
-    if any(leases := [put.lease for put in puts]):
+    leases = [put.lease for put in puts]
+    if any(leases):
         entry.put_batch.leases.extend(leases)
     return entry
 
@@ -54,8 +59,9 @@ def split_result(result: Result, requests: int) -> list[CommandResult]:
         return [result] * requests
     results: list[CommandResult] = []
     for revision in result.revisions:
-        results.append(response := PutResponse())
+        response = PutResponse()
         response.header.revision = revision
+        results.append(response)
     for index, rejection in result.rejections.items():
         results[index] = rejection
     return results

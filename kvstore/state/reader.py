@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 
 class StoreReader:
-    """What a `kvstore.state.store.Store` offers to those who only read it. Any method may raise `StateUnusable`.
+    """The read-only interface of a `kvstore.state.store.Store`. Any method may raise `StateUnusable`.
 
     Installing a snapshot replaces the parts `leases`, `members`, `alarms`, `stamps`, `changes`, `auth`, `timeline` and
     `key_index`, so callers must not keep them.
@@ -68,6 +68,7 @@ class StoreReader:
         self._hash = StateHash(bytes.fromhex(progress.state_hash))
         self._rows = HistoryTable(self._connection, self._hash, next_row_id=progress.next_row_id)
         self._rows.observer = self._row_observer
+
         if index is None:
             index = load_key_index(self._rows.all_keys_and_headers())
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
@@ -75,6 +76,7 @@ class StoreReader:
                 raise StateCorrupt("a key is attached to a missing lease")
         index.detached_leases.clear()  # these leases lost their keys in the history, not in a new command
         self.key_index = index
+
         self.applied_end = progress.applied_end
         self.timeline = Timeline(self._connection, applied_end=progress.applied_end)
         clock = LeaseClock(
@@ -93,6 +95,7 @@ class StoreReader:
             revision=progress.revision,
             compacted_revision=progress.compacted_revision,
         )
+
         resume_row = int(read_meta_value(self._connection, GC_RESUME_ROW) or 0)
         self._gc = GarbageCollector(
             self._keyspace, scattered_writes, gc_revision=progress.gc_revision, resume_row=resume_row
@@ -106,6 +109,8 @@ class StoreReader:
         self._alarms = AlarmTable(self._connection, self._hash, self._members, index)
         self.auth = Auth(self._connection, self._hash, self._keyspace)
         self._stamps = Stamper(self._database, self._hash, self._keyspace, progress.time_ms)
+
+        # Callers get these parts through their read-only types.
         self.leases: Leases = self._leases
         self.members: Members = self._members
         self.alarms: Alarms = self._alarms
@@ -174,7 +179,7 @@ class StoreReader:
         return self.key_index.history_in_database.kept_bytes(self.compacted_revision)
 
     def size_in_use_bytes(self) -> int:
-        """Return the size that the quota limits. It depends on what is kept, and not on how that lies in the file."""
+        """Return the size that the quota limits. It depends on the retained data, not on the file's layout."""
         return self.live_bytes() + self.history_bytes()
 
     def index_size_in_use_bytes(self) -> int:
@@ -210,7 +215,8 @@ class StoreReader:
         found = []
         try:
             for key in keys:
-                found.append(row := self._keyspace.get(key, as_record=as_records))
+                row = self._keyspace.get(key, as_record=as_records)
+                found.append(row)
                 bytes_max -= len(row[0])
                 if bytes_max < 0:
                     break
@@ -228,7 +234,8 @@ class StoreReader:
         Raises:
             RequestRejected: If the request is invalid or its revision is unavailable.
         """
-        return (yield from self._read(self._scan(request))).fill(RangeResponse())
+        scan = yield from self._read(self._scan(request))
+        return scan.fill(RangeResponse())
 
     def encoded_range_in_steps(self, request: RangeRequest) -> Resumable[tuple[list[bytes], RangeResponse]]:
         """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
@@ -248,7 +255,8 @@ class StoreReader:
         Returns:
             A response whose `count` covers only the pairs read, and whose `more` is set if others remain.
         """
-        return (yield from self._read(self._scan(request, bytes_max))).fill(RangeResponse())
+        scan = yield from self._read(self._scan(request, bytes_max))
+        return scan.fill(RangeResponse())
 
     def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Resumable[RangeScan]:
         check_range(request)
@@ -295,12 +303,14 @@ class StoreReader:
             return.
 
         Raises:
-            LimitExceeded: If that is too much.
+            LimitExceeded: If the request would read or return too much.
         """
         revision = self.revision
-        parsed = (
-            request if isinstance(request, ParsedTxn) else ParsedTxn([], [("request_delete_range", request)], [], 1)
-        )
+        if isinstance(request, ParsedTxn):
+            parsed = request
+        else:
+            parsed = ParsedTxn(compares=[], success=[("request_delete_range", request)], failure=[], total=1)
+
         budget = CostBudget(self._keyspace)
         try:
             with self.pin(revision):
@@ -309,6 +319,7 @@ class StoreReader:
             raise
         except RequestRejected:  # it may succeed after the writes that are ahead of it, at an unknown cost
             return parsed.total, 0, RESPONSE_BYTES_MAX
+
         size_bytes = read_bytes_bound(self.key_index, parsed)  # those writes may also make it take other branches
         keys = yield from self._read(scanned_keys_bound(self.key_index, parsed))
         return parsed.total, keys, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
@@ -327,13 +338,14 @@ class StoreReader:
         """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""
         with self._database.translated_errors():
             # Before a restore, the key may have had changes that the backup lacks.
-            if not int(read_meta_value(self._connection, BUMPED_TO_ROW) or 0) <= since < self.compacted_revision:
+            restored_revision = int(read_meta_value(self._connection, BUMPED_TO_ROW) or 0)
+            if not restored_revision <= since < self.compacted_revision:
                 return False
         pairs = self.range(RangeRequest(key=key, revision=self.compacted_revision, keys_only=True)).kvs
         return bool(pairs) and pairs[0].mod_revision < since
 
     def stamps_in_steps(self, principal: int, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
-        """Return the stamp of each (key, revision), or an empty one unless the history has such a change.
+        """Return the stamp of each (key, revision), or an empty stamp if the history has no such change.
 
         Raises:
             RequestRejected: If `principal` may not read a key.
@@ -343,7 +355,7 @@ class StoreReader:
         return (yield from self._read(self._stamps.find(changes)))
 
     def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
-        """Run `measure_usage`."""
+        """Measure the space that the keys under `prefix` take. See `measure_usage`."""
         return self._read(measure_usage(self._keyspace, prefix))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
@@ -374,11 +386,11 @@ class StoreReader:
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
     def lease_ids_in_steps(self) -> Resumable[Iterator[int]]:
-        """Run `Leases.ids_by_expiry`."""
+        """List the leases' ids in order of expiry. See `Leases.ids_by_expiry`."""
         return self._read(self.leases.ids_by_expiry())
 
     def authorize_in_steps(self, principal: int, request: object) -> Resumable[None]:
-        """Run `Auth.check_in_steps`."""
+        """Raise `AccessDenied` unless the principal permits `request`. See `Auth.check_in_steps`."""
         return self._read(self.auth.check_in_steps(principal, request))
 
     def authorize_lease_in_steps(self, principal: int, lease_id: int, *, read: bool = False) -> Resumable[None]:

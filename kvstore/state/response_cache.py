@@ -149,7 +149,8 @@ class PutRevisions:
     def add(self, sequence: int, revision: int, length: int = 1) -> None:
         """Record `length` consecutive puts, none of which is recorded yet."""
         spans = self._spans
-        index = len(spans) if spans and spans[-1][0] < sequence else bisect_right(spans, (sequence,))
+        is_newest = spans and spans[-1][0] < sequence
+        index = len(spans) if is_newest else bisect_right(spans, (sequence,))
         if index:
             first_sequence, first_revision, count = spans[index - 1]
             if first_sequence + count == sequence and first_revision + count == revision:

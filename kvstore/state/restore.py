@@ -49,12 +49,14 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     sessions = (f"{SESSION_TOKEN_ROW_PREFIX}*", f"{TRANSIENT_ROW_PREFIX}*")
     for pattern in (*sessions, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, BUMP_PENDING_ROW):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
+
     progress = read_progress(connection)
     # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and
     # would miss the revision bump, which is not in the log.
     applied_end = max(progress.applied_end, 1)
     write_progress(connection, progress._replace(applied_end=applied_end))
     restart_leases(connection, clock_ms=progress.clock_ms)  # their holders may have renewed them after the backup
+
     if bump_revision_at_start:
         META.write(connection, [(BUMP_PENDING_ROW, str(applied_end)), (_EPOCH_ROW, str(_EPOCH_MS))])
     clear_installed_snapshot_mark(connection)  # forget whether the old node got its state from a peer's snapshot
@@ -75,6 +77,7 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
     # Bump only if a restore requested it and no slot has been applied since.
     if read_meta_value(connection, BUMP_PENDING_ROW) != str(store.applied_end):
         return
+
     epoch_ms = int(read_meta_value(connection, _EPOCH_ROW))
     by_clock = (bootstrap_time_ms - epoch_ms) * _REVISIONS_PER_MS
     bootstrap_time_us = bootstrap_time_ms * 1000

@@ -110,16 +110,13 @@ class RetrySessions:
         self._limits = limits
         self._budget = budget
         self._unflushed_bytes = 0
+
         # Ordered by last_slot, so the least recently used session comes first.
-        self._sessions: dict[int, _Session] = {
-            id_: _Session(id_, last_slot, highest, evicted_through, PutRevisions.unpack(puts))
-            for id_, last_slot, highest, evicted_through, puts in RETRY_SESSIONS.read(
-                connection, "ORDER BY last_slot, id"
-            )
-        }
-        for id_, sequence, _, _, size, _ in RESPONSES.read(
-            connection, "WHERE logical_size > 0 ORDER BY session, sequence"
-        ):
+        self._sessions: dict[int, _Session] = {}
+        for id_, last_slot, highest, evicted_through, puts in RETRY_SESSIONS.read(connection, "ORDER BY last_slot, id"):
+            self._sessions[id_] = _Session(id_, last_slot, highest, evicted_through, PutRevisions.unpack(puts))
+        with_size = "WHERE logical_size > 0 ORDER BY session, sequence"
+        for id_, sequence, _, _, size, _ in RESPONSES.read(connection, with_size):
             session = self._sessions.get(id_)
             if session is None:
                 raise StateCorrupt(f"cached responses refer to missing session {id_}")
@@ -127,6 +124,7 @@ class RetrySessions:
             session.cached_bytes += size
         marks = META.read(connection, "WHERE name GLOB ?", f"{TRANSIENT_ROW_PREFIX}*")
         self._transient = {int(id_) for _, id_ in marks}
+
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
         # Results are encoded immediately, because the API later fills their headers with node-specific values.
@@ -144,9 +142,11 @@ class RetrySessions:
             is_full = len(self._sessions) - len(self._transient) >= self._limits.sessions_max
         if is_full:
             self._drop(self._least_recently_used(is_transient=request.is_transient))
+
         self.last_id += 1
         session = _Session(self.last_id, slot)
-        self._sessions[session.id] = self._changed[session.id] = session
+        self._sessions[session.id] = session
+        self._changed[session.id] = session
         self._hash.add_event("session opened", session.id, request.token_hash)
         if request.token_hash:
             META.write(self._connection, [(f"{SESSION_TOKEN_ROW_PREFIX}{session.id}", request.token_hash.hex())])
@@ -198,19 +198,26 @@ class RetrySessions:
             return None
         if sequence <= session.evicted_through:
             raise ResponseEvicted(session=session_id, sequence=sequence, evicted_through=session.evicted_through)
-        if (revision := session.puts.get(sequence)) is not None:
+        return self._cached_result(session, sequence)
+
+    def _cached_result(self, session: _Session, sequence: int) -> CommandResult | None:
+        revision = session.puts.get(sequence)
+        if revision is not None:
             response = PutResponse()
             response.header.revision = revision
             return response
+
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
             # The budget limits the response bytes of one slot. Only new commands are measured in advance, so a cached
             # response is counted here. This raises `ResponseDropped` if the slot's retries fetch too many bytes.
             self._budget.count_cached_response(session.sizes[index][1])
-        if (columns := self._unflushed.get((session_id, sequence))) is not None:
+
+        columns = self._unflushed.get((session.id, sequence))
+        if columns is not None:
             kind, number, _, body = columns
             return decode_result(kind, number, body)
-        for _, _, kind, number, _, body in RESPONSES.read(self._connection, _BY_SEQUENCE, session_id, sequence):
+        for _, _, kind, number, _, body in RESPONSES.read(self._connection, _BY_SEQUENCE, session.id, sequence):
             return decode_result(kind, number, body)
         return None
 
@@ -224,6 +231,7 @@ class RetrySessions:
         session = self._sessions.get(session_id)
         if session is None:
             return  # the request opened another session, which evicted this one
+
         size = 0
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
@@ -234,6 +242,7 @@ class RetrySessions:
             size = logical_size(result)
             kind, number, body = encode_result(result)
             self._unflushed[session_id, sequence] = (kind, number, size, body)
+
         if size:
             insort(session.sizes, (sequence, size))
             session.cached_bytes += size
@@ -260,7 +269,7 @@ class RetrySessions:
                 self._changed[session.id] = session
 
     def record_puts(self, session_id: int, sequence: int, revisions: range, slot: int, acknowledged_below: int) -> None:
-        """Do for consecutive puts that `are_new` what `lookup` and `record` do for one request."""
+        """Mark the session as used, and cache the revisions of consecutive puts that have passed `are_new`."""
         session = self._sessions[session_id]
         self._touch(session, sequence, slot, acknowledged_below)
         session.puts.add(sequence, revisions.start, len(revisions))
@@ -276,7 +285,8 @@ class RetrySessions:
         # Subtract evicted responses at once, so that `cached_bytes` is the same as on a replica that has restarted and
         # recomputed the sum from the remaining rows.
         while session.sizes and session.sizes[0][0] <= session.evicted_through:
-            session.cached_bytes -= session.sizes.pop(0)[1]
+            _, size = session.sizes.pop(0)
+            session.cached_bytes -= size
 
     def _on_responses_cached(self, session: _Session, sequence: int, count: int) -> None:
         self._hash.add_cached_responses(session.id, sequence, count)
@@ -321,27 +331,29 @@ class RetrySessions:
         """Write the changes to SQLite, and delete the evicted responses there."""
         if not self._changed and not self._dropped:
             return
-        execute = self._connection.execute
-        executemany = self._connection.executemany
         for session_id in self._dropped:
-            execute(_DROP_RESPONSES, (session_id,))
-            execute(_DROP_SESSION, (session_id,))
-        changed = sorted(self._changed.items())
-        for _, s in changed:
-            s.puts.discard_through(s.evicted_through)
-        RETRY_SESSIONS.write(
-            self._connection,
-            [(id_, s.last_slot, s.highest_sequence, s.evicted_through, s.puts.pack()) for id_, s in changed],
-        )
-        executemany(_EVICT_RESPONSES, [(id_, s.evicted_through) for id_, s in changed if s.evicted_through])
-        RESPONSES.write(
-            self._connection,
-            [
-                (session_id, sequence, *columns)
-                for (session_id, sequence), columns in self._unflushed.items()
-                if (session := self._sessions.get(session_id)) is not None and sequence > session.evicted_through
-            ],
-        )
+            self._connection.execute(_DROP_RESPONSES, (session_id,))
+            self._connection.execute(_DROP_SESSION, (session_id,))
+
+        session_rows = []
+        evictions = []
+        for session_id, changed in sorted(self._changed.items()):
+            evicted_through = changed.evicted_through
+            changed.puts.discard_through(evicted_through)
+            puts = changed.puts.pack()
+            session_rows.append((session_id, changed.last_slot, changed.highest_sequence, evicted_through, puts))
+            if evicted_through:
+                evictions.append((session_id, evicted_through))
+        RETRY_SESSIONS.write(self._connection, session_rows)
+        self._connection.executemany(_EVICT_RESPONSES, evictions)
+
+        response_rows = []
+        for (session_id, sequence), columns in self._unflushed.items():
+            session = self._sessions.get(session_id)
+            if session is not None and sequence > session.evicted_through:
+                response_rows.append((session_id, sequence, *columns))
+        RESPONSES.write(self._connection, response_rows)
+
         self._changed.clear()
         self._dropped.clear()
         self._unflushed.clear()

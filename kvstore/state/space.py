@@ -1,4 +1,4 @@
-"""What commands count against the storage quota. `kvstore.state.alarms` rejects those that do not fit.
+"""How much each command counts against the storage quota. `kvstore.state.alarms` rejects commands that do not fit.
 
 Deletes count as nothing, so that they can always make room. The estimates decide the outcome of commands, so they must
 never change.
@@ -65,7 +65,8 @@ def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
         elif kind == "request_txn":
             size_bytes += _txn_bytes(operation.request_txn, index)
         elif kind in EXTENSIONS:
-            size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(getattr(operation, kind)))
+            rows = EXTENSIONS[kind].new_rows(getattr(operation, kind))
+            size_bytes += _rows_bytes(rows)
     return size_bytes
 
 

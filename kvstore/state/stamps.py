@@ -3,7 +3,7 @@
 The time comes from the log: the leader writes it into each batch (see `ClusterClock`). It never
 decreases with the revision, so the revision for a time is found by bisection.
 
-If most clocks were once far ahead, that rule alone would stop the time for years. A leader that finds so orders a
+If most clocks were once far ahead, that rule alone would stop the time for years. A leader that detects this orders a
 *reset*. Rows never change, so the reset is recorded separately, and caps the times of all earlier rows on reading.
 """
 
@@ -38,6 +38,19 @@ class Stamp(NamedTuple):
     author: str = ""
 
 
+class _Reset(NamedTuple):
+    """No change up to `revision` is reported as later than `time_ms`."""
+
+    revision: int
+    time_ms: int
+
+
+class _RowStamp(NamedTuple):
+    revision: int
+    time_ms: int
+    author: int
+
+
 class Stamps:
     """A read-only view of the stamps. `time_ms` is the Unix time of the latest batch, or 0 before the first."""
 
@@ -45,21 +58,24 @@ class Stamps:
         self._database = database
         self._connection = database.connection
         self._keyspace = keyspace
-        self._resets = list(TIME_RESETS.read(self._connection, "ORDER BY revision"))  # their times increase too
+        resets = TIME_RESETS.read(self._connection, "ORDER BY revision")  # their times increase too
+        self._resets = [_Reset(*row) for row in resets]
         self.time_ms = time_ms
 
     def _capped(self, revision: int, time_ms: int) -> int:
         index = bisect_left(self._resets, (revision,))
-        return min(time_ms, self._resets[index][1]) if index < len(self._resets) else time_ms
+        if index == len(self._resets):
+            return time_ms
+        return min(time_ms, self._resets[index].time_ms)
 
-    def _read(self, row: int) -> tuple[int, int, int]:
-        """Return a row's revision, time and author."""
+    def _read(self, row: int) -> _RowStamp:
         time_ms, author = self._keyspace.rows.stamp(row)
         revision = self._header(row).revision
-        return revision, self._capped(revision, time_ms), author
+        return _RowStamp(revision, self._capped(revision, time_ms), author)
 
     def _header(self, row: int) -> RowHeader:
-        return make_header(ROW_HEADER.unpack(self._keyspace.rows.headers([row])[0]))
+        (packed,) = self._keyspace.rows.headers([row])
+        return make_header(ROW_HEADER.unpack(packed))
 
     def _name(self, author: int) -> str:
         for _, name in AUTHORS.read(self._connection, "WHERE id = ?", author):
@@ -72,24 +88,30 @@ class Stamps:
         start = keyspace.first_row_id_after(keyspace.compacted_revision - 1)
         # If the rows just before the compacted revision have been collected, `start` is the first id of that gap.
         page = keyspace.rows.page(start, keyspace.rows.next_row_id, rows_max=1, bytes_max=0)
-        return page[0][1].row if page else start
+        if not page:
+            return start
+        _, header = page[0]
+        return header.row
 
     def oldest_time_ms(self) -> int:
         """Return the time of the compacted revision, or 0 if the history is complete."""
+        if self._keyspace.compacted_revision <= 1:
+            return 0
         with self._database.translated_errors():
-            return self._read(self._first_readable_row())[1] if self._keyspace.compacted_revision > 1 else 0
+            return self._read(self._first_readable_row()).time_ms
 
     def revision_at(self, time_ms: int) -> int | None:
         """Return the newest revision made at or before a Unix time, or None if it has been compacted."""
         keyspace = self._keyspace
         with self._database.translated_errors():
             rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
-            if count := bisect_left(rows, True, key=lambda row: self._read(row)[1] > time_ms):
-                return self._read(rows[count - 1])[0]
+            count = bisect_left(rows, True, key=lambda row: self._read(row).time_ms > time_ms)
+            if count:
+                return self._read(rows[count - 1]).revision
         return 1 if keyspace.compacted_revision <= 1 else None
 
     def find(self, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
-        """Return the stamp of each (key, revision), or an empty one unless the history has such a change."""
+        """Return the stamp of each (key, revision), or an empty stamp if the history has no such change."""
         keyspace = self._keyspace
         compacted = keyspace.compacted_revision
         first_row = self._first_readable_row()
@@ -103,20 +125,28 @@ class Stamps:
                     last_key = key
                     header = make_header(ROW_HEADER.unpack(packed)) if packed else None
                 while header is not None and header.revision > revision:
-                    skipped = self._header(header.skip_link) if header.skip_link >= first_row else None
-                    if skipped is not None and skipped.revision >= revision:
-                        header = skipped
-                    elif header.revision <= compacted or (header.version == 1 and header.previous < first_row):
-                        header = None  # any earlier row is garbage
-                    else:
-                        header = self._header(header.previous)
+                    header = self._step_back(header, revision, first_row=first_row, compacted=compacted)
                     yield 2
-                # A tombstone from before the compaction may or may not have been collected.
-                if header is not None and header.revision == revision and (header.version or revision >= compacted):
-                    _, time_ms, author = self._read(header.row)
-                    found[key, revision] = Stamp(time_ms, self._name(author))
+                if header is not None and header.revision == revision:
+                    # A tombstone from before the compaction may or may not have been collected.
+                    is_garbage = not header.version and revision < compacted
+                    if not is_garbage:
+                        _, time_ms, author = self._read(header.row)
+                        found[key, revision] = Stamp(time_ms, self._name(author))
                 yield 4
         return [found.get(change, Stamp()) for change in changes]
+
+    def _step_back(self, header: RowHeader, revision: int, *, first_row: int, compacted: int) -> RowHeader | None:
+        """Return an earlier row of the same key on the way to `revision`, or None if any earlier row is garbage."""
+        if header.skip_link >= first_row:
+            skipped = self._header(header.skip_link)
+            if skipped.revision >= revision:
+                return skipped
+        if header.revision <= compacted:
+            return None
+        if header.version == 1 and header.previous < first_row:
+            return None
+        return self._header(header.previous)
 
 
 class Stamper(Stamps):
@@ -147,8 +177,8 @@ class Stamper(Stamps):
     def _reset(self, time_ms: int) -> None:
         self.time_ms = time_ms
         revision = self._keyspace.revision
-        self._resets = [reset for reset in self._resets if reset[1] < time_ms]
+        self._resets = [reset for reset in self._resets if reset.time_ms < time_ms]
         self._connection.execute("DELETE FROM time_resets WHERE time_ms >= ?", (time_ms,))
-        if not self._resets or self._resets[-1][0] < revision:
-            self._resets.append((revision, time_ms))
+        if not self._resets or self._resets[-1].revision < revision:
+            self._resets.append(_Reset(revision, time_ms))
             TIME_RESETS.write(self._connection, self._resets[-1:])

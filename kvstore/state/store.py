@@ -81,7 +81,7 @@ class Phase(StrEnum):
 
 
 class Event(StrEnum):
-    """What the store's methods do that depends on the phase."""
+    """An action of the store that is legal only in some phases."""
 
     WRITE = "write"
     BEGIN_SLOT = "begin a slot"
@@ -123,7 +123,7 @@ WRITABLE_PHASES: Final = frozenset(phase for phase, events in _TRANSITIONS.items
 
 
 class StoreApplier(Protocol):
-    """What a `Store` offers to whoever applies decided slots."""
+    """The interface of a `Store` for applying decided slots."""
 
     @property
     def phase(self) -> Phase:
@@ -139,10 +139,10 @@ class StoreApplier(Protocol):
 
 
 class StoreMaintainer(StoreReader):
-    """What a `Store` offers to those who bring it to the disk and keep it small.
+    """The interface of a `Store` for commits, checkpoints and garbage collection.
 
     Attributes:
-        phase: Only the store changes it.
+        phase: The current `Phase`. Only the store changes it.
         sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
         durable_end: `applied_end` as of the last checkpoint. Earlier slots survive a power loss.
         scattered_writes: Counts the pages that garbage collection and vacuuming have dirtied, which stop at its limit
@@ -272,7 +272,7 @@ class StoreMaintainer(StoreReader):
         This and `vacuum` may be called in any phase, because clients ask for them. They delete only between slots.
 
         Args:
-            ignore_pause: Collect even while a snapshot is sent, as a leader must that is running out of room.
+            ignore_pause: Collect even while a snapshot is sent, which a leader must do when it runs out of room.
 
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
@@ -448,6 +448,7 @@ class Store(StoreMaintainer):
         if self.phase is Phase.COMMITTED:
             self._begin_writing()
         self.phase = self._phase_after(Event.BEGIN_SLOT)
+
         results = []
         try:
             if batch is not None:
@@ -455,18 +456,20 @@ class Store(StoreMaintainer):
                 for entry in batch.entries:  # a restore passes a generator, which stops at its target revision
                     if self._budget.work >= STEP_WORK_MIN:
                         yield self._budget.take_work()
-                    results.append((yield from self._executor.apply(slot, entry)))
+                    result = yield from self._executor.apply(slot, entry)
+                    results.append(result)
                     self._budget.work += 1
             if configuration is not None:
                 self._hash.add_event("configuration", configuration)
             if members is not None:
-                # `reconfigure` returns the members that were removed or replaced.
-                for node_id in self._members.reconfigure(members):
+                removed_or_replaced = self._members.reconfigure(members)
+                for node_id in removed_or_replaced:
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
             self._hash.end_slot(slot)
             self.timeline.add_slot(slot, batch, configuration)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
+
         self.phase = self._phase_after(Event.END_SLOT)
         self.applied_end = slot + 1
         return results

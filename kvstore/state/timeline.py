@@ -55,17 +55,21 @@ class Timeline:
         if batch is not None:
             origin = batch.origin
             proposer = f"{origin.round}.{origin.acceptor_id} {origin.start_id}"
+        elif configuration is None:
+            proposer = "no-op"
         else:
-            proposer = "no-op" if configuration is None else f"configuration {xxh3_64_digest(configuration).hex()}"
+            proposer = f"configuration {xxh3_64_digest(configuration).hex()}"
         if proposer == self._proposer:
             return
+
         previous = self._runs[-1].digest if self._runs else b""
         run = Run(slot, xxh3_64_digest(previous + proposer.encode(), slot))
         self._proposer = proposer
         RUNS.write(self._connection, [(slot, proposer, run.digest)])
         self._runs.append(run)
         if len(self._runs) > RUNS_MAX:
-            self._connection.execute("DELETE FROM runs WHERE first_slot = ?", (self._runs.pop(0).first_slot,))
+            oldest = self._runs.pop(0)
+            self._connection.execute("DELETE FROM runs WHERE first_slot = ?", (oldest.first_slot,))
 
     @property
     def last_run(self) -> Run | None:

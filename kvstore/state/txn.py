@@ -88,7 +88,9 @@ def scanned_keys_bound(index: KeyIndex, txn: ParsedTxn) -> Resumable[int]:
     for kind, part in compares + txn.success + txn.failure:
         if kind == "request_txn":
             count += yield from scanned_keys_bound(index, part)
-        elif (kind == "compare" or _reads_value(part)) and kind != "request_put" and part.range_end:
+            continue
+        is_read = kind == "compare" or _reads_value(part)
+        if is_read and kind != "request_put" and part.range_end:
             keys = interval(part.key, part.range_end)
             count += index.count(keys) + index.count_deleted(keys)
             yield 1
@@ -111,8 +113,6 @@ def plan_txn(
     """Choose the branches of a transaction and raise any rejection, without writing.
 
     Args:
-        keyspace: The key space.
-        request: The transaction.
         budget: Limits what the transaction reads and returns.
         pinned_revision: For a read-only transaction that bypasses the log, the revision that all its reads see.
 
@@ -130,7 +130,9 @@ def plan_txn(
     operations = list(_operations(plan)) if plan.nested else plan.operations
     # A plain put adds only a fixed overhead to the response. Such puts are not charged to `budget`, provided that their
     # response is small enough to be exempt from the limits.
-    plan.only_puts = 0 < len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES and _are_plain_puts(operations)
+    has_small_response = 0 < len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
+    plan.only_puts = has_small_response and _are_plain_puts(operations)
+
     write_set = None
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
@@ -146,9 +148,11 @@ def plan_txn(
                 yield budget.take_work()
     if plan.only_puts:
         return plan
+
     for kind, operation in operations:
         if kind == "request_range":
             _check_revision(keyspace, operation.revision)
+
     planned = []
     if write_set and write_set.keys:
         check_planned_writes(operations, write_set.keys)
@@ -161,7 +165,9 @@ def plan_txn(
 def _are_plain_puts(operations: list[Operation]) -> bool:
     """Return whether all operations are puts that do not read the existing key."""
     for kind, put in operations:
-        if kind != "request_put" or put.prev_kv or put.ignore_value or put.ignore_lease:
+        if kind != "request_put":
+            return False
+        if put.prev_kv or put.ignore_value or put.ignore_lease:
             return False
     return True
 
@@ -225,11 +231,14 @@ def execute_delete_range(
         pages: Iterable[list[bytes]] = keyspace.live_key_pages(interval(request.key, request.range_end))
     else:
         pages = [[request.key]] if keyspace.live_header(request.key) else []
+
     for keys in pages:
-        for key in keys if with_previous else ():
-            if header := keyspace.live_header(key):
-                response.MergeFromString(as_prev_kv(_previous_record(keyspace, key, header, budget)))
-                yield 1 + header.value_length // BYTES_PER_WORK_UNIT
+        if with_previous:
+            for key in keys:
+                if header := keyspace.live_header(key):
+                    record = _previous_record(keyspace, key, header, budget)
+                    response.MergeFromString(as_prev_kv(record))
+                    yield 1 + header.value_length // BYTES_PER_WORK_UNIT
         yield from keyspace.delete(keys)
         deleted += len(keys)
     response.deleted = deleted
@@ -259,6 +268,7 @@ def _choose_branches(
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
             yield from budget.charge_compare(compare)
+
     succeeded = True
     for compare in compares:
         if compare.range_end or (pinned_revision is not None and pinned_revision != keyspace.visible_revision):
@@ -270,10 +280,13 @@ def _choose_branches(
                 yield header.value_length // BYTES_PER_WORK_UNIT
         if not succeeded:
             break
+
     plan = Plan(succeeded, request.success if succeeded else request.failure, [])
     for kind, operation in plan.operations:
         if kind == "request_txn":
-            plan.nested.append((yield from _choose_branches(keyspace, operation, budget, pinned_revision)))
+            nested = yield from _choose_branches(keyspace, operation, budget, pinned_revision)
+            plan.nested.append(nested)
+
     budget.work += (2 + len(compares) + len(plan.operations)) / 4
     if budget.work >= STEP_WORK_MIN:
         yield budget.take_work()
@@ -340,7 +353,8 @@ def _execute(
             case "request_put":
                 budget.work += execute_put(keyspace, operation, add().response_put, budget)
             case "request_range":
-                (yield from _scan(keyspace, operation, budget, pinned_revision)).fill(add().response_range)
+                scan = yield from _scan(keyspace, operation, budget, pinned_revision)
+                scan.fill(add().response_range)
                 budget.work += 1
             case "request_delete_range":
                 yield from execute_delete_range(keyspace, operation, add().response_delete_range, budget)
@@ -379,6 +393,5 @@ def _compare_holds(keyspace: Keyspace, compare: Compare, header: RowHeader | Non
     expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd
     if header is None:
         return target != _VALUE and bool(holds(0, expected))
-    return bool(
-        holds(keyspace.value(header) if target == _VALUE else getattr(header, _HEADER_FIELDS[target]), expected)
-    )
+    actual = keyspace.value(header) if target == _VALUE else getattr(header, _HEADER_FIELDS[target])
+    return bool(holds(actual, expected))

@@ -25,7 +25,7 @@ class Unlogged(NamedTuple):
 
     Attributes:
         logged_end: The log has the applied slots below this one on disk.
-        records: The slot and the encoded record of each newly committed slot that it lacks.
+        records: The slot and the encoded record of each newly committed slot that the log lacks.
     """
 
     logged_end: int

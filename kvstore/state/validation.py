@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvproto.command_pb2 import Increment, PutBatch
-from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 from kvstore.state.errors import (
     DuplicateKey,
@@ -146,10 +146,10 @@ def _check_and_parse(
     compare_count = len(compares)
     success_count = len(success)
     failure_count = len(failure)
+
     longest_list = max(compare_count, success_count, failure_count)
     if operations_max < longest_list <= 2 * operations_max:  # a put with a TTL counts once, without its grant
-        counts = (sum(not op.HasField("request_lease_grant") for op in branch) for branch in (success, failure))
-        longest_list = max(compare_count, *counts)
+        longest_list = max(compare_count, _count_without_grants(success), _count_without_grants(failure))
     # etcd has no depth limit, and hence no separate error for it.
     if longest_list > operations_max or depth_max == 0:
         raise TooManyOperations
@@ -159,24 +159,29 @@ def _check_and_parse(
             f"it has more than the limit of {TXN_TOTAL_OPERATIONS_MAX} compares and operations, nested ones included",
             "split it into several transactions",
         )
+
     compare_list = compares[:]  # a list is faster to iterate over than a repeated protobuf field
     for compare in compare_list:
         if not compare.key:
             raise KeyNotProvided
         if compare.result not in _COMPARE_RESULTS or compare.target not in _COMPARE_TARGETS:
             raise InvalidCompare
+
     parsed: list[Operation] = []
     for operation in success[:] + failure[:]:
         match operation.WhichOneof("request"):
             case "request_put":
-                check_put(put := operation.request_put)
+                put = operation.request_put
+                check_put(put)
                 written.append(put.key)
                 parsed.append(("request_put", put))
             case "request_range":
-                check_range(read := operation.request_range)
+                read = operation.request_range
+                check_range(read)
                 parsed.append(("request_range", read))
             case "request_delete_range":
-                check_delete_range(delete := operation.request_delete_range)
+                delete = operation.request_delete_range
+                check_delete_range(delete)
                 written.append(None)
                 parsed.append(("request_delete_range", delete))
             case "request_txn":
@@ -195,13 +200,19 @@ def _check_and_parse(
     return ParsedTxn(compare_list, parsed[:success_count], parsed[success_count:], total)
 
 
+def _count_without_grants(branch: Iterable[RequestOp]) -> int:
+    return sum(1 for operation in branch if not operation.HasField("request_lease_grant"))
+
+
 def check_cluster_version(parsed: ParsedTxn, version: int) -> None:
     """Raise `UpgradePending` if either branch needs a cluster version above `version`. Only the API checks this."""
     for kind, operation in parsed.success + parsed.failure:
         if kind == "request_txn":
             check_cluster_version(operation, version)
-        elif kind in EXTENSIONS and (required := EXTENSIONS[kind].required_version(operation.request)) > version:
-            raise UpgradePending(kind.removeprefix("request_"), required=required, current=version)
+        elif kind in EXTENSIONS:
+            required = EXTENSIONS[kind].required_version(operation.request)
+            if required > version:
+                raise UpgradePending(kind.removeprefix("request_"), required=required, current=version)
 
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:
@@ -249,19 +260,25 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
         DuplicateKey: If one operation puts a key that another deletes.
     """
     waiting = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
-    # Among the deletes that start at or before the key, `furthest` has the highest end. `runner_up` has the highest end
-    # among those from a different operation, and is needed because an operation does not conflict with itself. Each is
-    # the pair (end, position of its operation in the branch).
-    furthest = runner_up = (_end_sort_key(b""), -1)
+    # Among the deletes that start at or before the key, `furthest_end` is the highest end, and `furthest_position` is
+    # the position of its operation in the branch. An operation does not conflict with itself, so `runner_up_end` holds
+    # the highest end among the other operations.
+    furthest_end = _end_sort_key(b"")
+    furthest_position = -1
+    runner_up_end = furthest_end
     for key in sorted(puts):
         while waiting and waiting[-1][0].start <= key:
             span, position = waiting.pop()
-            candidate = (_end_sort_key(span.end), position)
-            if candidate[0] > furthest[0]:
-                furthest, runner_up = candidate, (furthest if furthest[1] != position else runner_up)
-            elif position != furthest[1] and candidate[0] > runner_up[0]:
-                runner_up = candidate
-        deleted_until = runner_up[0] if furthest[1] == puts[key] else furthest[0]
+            end = _end_sort_key(span.end)
+            if end > furthest_end:
+                if position != furthest_position:
+                    runner_up_end = furthest_end
+                furthest_end = end
+                furthest_position = position
+            elif position != furthest_position and end > runner_up_end:
+                runner_up_end = end
+
+        deleted_until = runner_up_end if furthest_position == puts[key] else furthest_end
         if deleted_until > _end_sort_key(key):
             raise DuplicateKey
 

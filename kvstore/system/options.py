@@ -15,8 +15,10 @@ class _RepeatableOption(click.Option):
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
-        if isinstance(values := opts.get(str(self.name)), list):
-            opts = {**opts, str(self.name): self._combine(values, ctx)}
+        name = str(self.name)
+        values = opts.get(name)
+        if isinstance(values, list):
+            opts = {**opts, name: self._combine(values, ctx)}
         return super().handle_parse_result(ctx, opts, args)
 
     def _combine(self, values: list[str], ctx: click.Context) -> str:

@@ -1,4 +1,4 @@
-"""Logs that never make their author wait, whether for a pipe that nobody reads or for a stalled disk.
+"""Logs that never block the caller, even on a pipe that nobody reads or on a stalled disk.
 
 A thread writes the lines. While it is stuck they queue up, and beyond a limit they are dropped and counted.
 """
@@ -108,7 +108,8 @@ def write_all(fd: int, data: bytes) -> None:
     """Write without Python's buffered files: if a stuck thread holds the lock of one, the interpreter cannot exit."""
     while data:
         try:
-            data = data[os.write(fd, data) :]
+            written = os.write(fd, data)
+            data = data[written:]
         except BlockingIOError:  # another process that shares the pipe has made it non-blocking
             poller = select.poll()
             poller.register(fd, select.POLLOUT)
@@ -139,7 +140,7 @@ def stderr_in_background() -> Iterator[None]:
     """Send `sys.stderr` through a `BackgroundWriter` during the block. That also covers warnings and tracebacks."""
     try:
         fd = sys.stderr.fileno()
-    except (AttributeError, OSError):  # there is none, or it is in memory
+    except (AttributeError, OSError):  # there is no stderr, or it is in memory
         fd = None
     if fd is None:
         yield

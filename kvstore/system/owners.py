@@ -39,7 +39,9 @@ def hold_directory(path: Path, *, blocking: bool = True) -> int:
 def has_owners(path: Path) -> bool:
     """Return whether any process owns the directory."""
     with ExitStack() as stack:
-        stack.callback(os.close, fd := open_own(path / OWNERS_LOCK, os.O_RDWR))
+        fd = open_own(path / OWNERS_LOCK, os.O_RDWR)
+        stack.callback(os.close, fd)
+        # There are owners if the exclusive lock is refused, but a shared lock is granted.
         for operation in (fcntl.LOCK_EX, fcntl.LOCK_SH):
             with suppress(BlockingIOError):
                 fcntl.flock(fd, operation | fcntl.LOCK_NB)
@@ -51,7 +53,7 @@ def remove_unused_lock(path: Path) -> None:
     """Delete the owners' lock file from a directory. Raise `OSError` if it is missing or in use."""
     with open(path / OWNERS_LOCK, "r+b", opener=open_own) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.fstat(file.fileno()).st_nlink:  # otherwise the name may be that of a newer file
+        if os.fstat(file.fileno()).st_nlink:  # otherwise the name may belong to a newer file
             (path / OWNERS_LOCK).unlink()
 
 

@@ -69,7 +69,8 @@ def allocate(fd: int, size_bytes: int) -> None:
         return
     offset = os.fstat(fd).st_size
     while offset < size_bytes:
-        offset += os.pwrite(fd, bytes(min(size_bytes - offset, 1 << 20)), offset)
+        zeros = bytes(min(size_bytes - offset, 1 << 20))
+        offset += os.pwrite(fd, zeros, offset)
 
 
 monotonic_clock: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
@@ -82,7 +83,8 @@ monotonic_clock: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 def boot_id() -> int:
     """Return 64 bits that identify the boot from which `monotonic_clock` counts, or 0 on systems other than Linux."""
     with suppress(OSError, ValueError):
-        return int(Path("/proc/sys/kernel/random/boot_id").read_text().replace("-", "")[:16], 16)
+        uuid = Path("/proc/sys/kernel/random/boot_id").read_text()
+        return int(uuid.replace("-", "")[:16], 16)
     return 0
 
 
@@ -94,29 +96,34 @@ def notify_systemd_ready(address: str) -> None:
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
-        sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
+        name = "\0" + address[1:] if address.startswith("@") else address
+        sock.sendto(b"READY=1", name)
 
 
 def peer_user_id(sock: socket.socket) -> int:
     """Return the user id of the process at the other end of a connected Unix socket."""
     option = (socket.SOL_SOCKET, socket.SO_PEERCRED, 12) if hasattr(socket, "SO_PEERCRED") else _MACOS_PEERCRED
-    return int.from_bytes(sock.getsockopt(*option)[4:8], sys.byteorder)  # the second field on both systems
+    credentials = sock.getsockopt(*option)
+    return int.from_bytes(credentials[4:8], sys.byteorder)  # the second field on both systems
 
 
 def peer_process_id(sock: socket.socket) -> int:
     """Return the id of the process that listens at the other end of a Unix socket, or 0 if the system does not tell."""
     if not hasattr(socket, "SO_PEERCRED"):
         return 0
-    return int.from_bytes(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], sys.byteorder)
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    return int.from_bytes(credentials[:4], sys.byteorder)
 
 
 def raise_open_file_limit() -> int:
     """Raise the limit on open files as far as the system allows, and return it."""
-    soft, hard = (1 << 20 if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
+    reported_soft, reported_hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft = 1 << 20 if reported_soft == resource.RLIM_INFINITY else reported_soft
+    hard = 1 << 20 if reported_hard == resource.RLIM_INFINITY else reported_hard
     for limit in (hard, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but refuses a large soft one
         if soft < limit <= hard:
             with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, reported_hard))
                 return limit
     return soft
 
@@ -134,7 +141,8 @@ def set_tcp_timeout(sock: socket.socket, timeout_s: int) -> None:
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         options[socket.TCP_USER_TIMEOUT] = timeout_s * 1000
     else:
-        options[_MACOS_TCP_RXT_CONNDROPTIME] = options[_MACOS_PERSIST_TIMEOUT] = timeout_s
+        options[_MACOS_TCP_RXT_CONNDROPTIME] = timeout_s
+        options[_MACOS_PERSIST_TIMEOUT] = timeout_s
     with suppress(OSError):  # macOS rejects options on a connection that has already been reset
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in options.items():

@@ -58,7 +58,9 @@ def is_prerelease_state(state: sqlite3.Connection) -> bool | None:
         if newest is None:
             # No node has started on this state yet. A pre-release restore asked for a bump without naming an epoch.
             names = {name for (name,) in state.execute("SELECT name FROM meta WHERE name GLOB 'revision_*'")}
-            return "revision_epoch_ms" not in names if "revision_bump_pending" in names else None
+            if "revision_bump_pending" not in names:
+                return None
+            return "revision_epoch_ms" not in names
         from_slot, encoded, checksum = newest
         if checksum == crc32(b"[%d]%b" % (from_slot, encoded)):
             return _has_prerelease_version(encoded[2:])  # the JSON follows a header of two bytes

@@ -54,6 +54,7 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
     ignored = (*_NOT_INHERITED, "PYTHON") if sys.flags.ignore_environment else _NOT_INHERITED
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
     log_offset = log.stat().st_size if log.exists() else 0
+
     # Unlike subprocess.Popen, posix_spawn leaves no object that must be waited for, and is safe with threads.
     start = partial(
         posix.posix_spawnp,
@@ -73,6 +74,7 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
         pid = start(setsid=True)
     except NotImplementedError:  # conda's Python lacks `setsid` here; a new process group also escapes Ctrl-C
         pid = start(setpgroup=0)
+
     process = find_process(pid)
     assert process is not None, f"child process {pid} disappeared before it was reaped"
     return replace(process, log=str(log), log_offset=log_offset)
@@ -85,11 +87,17 @@ def import_environment() -> dict[str, str]:
     with suppress(FileNotFoundError):  # the working directory has been deleted
         cwd = os.getcwd()
     paths = [os.path.normpath(os.path.join(cwd, entry)) for entry in sys.path if isinstance(entry, str)]
+
     # The application's own modules come last, so that none hides a module that only the node imports.
     script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     own = {os.path.dirname(os.path.join(cwd, script)), cwd} - {home}
-    paths = sorted(dict.fromkeys([*paths, home]), key=own.__contains__)
-    return {"PYTHONPATH": os.pathsep.join(paths)} | ({"PYTHONNOUSERSITE": "1"} if sys.flags.no_user_site else {})
+    distinct_paths = dict.fromkeys([*paths, home])
+    paths = sorted(distinct_paths, key=lambda path: path in own)
+
+    environment = {"PYTHONPATH": os.pathsep.join(paths)}
+    if sys.flags.no_user_site:
+        environment["PYTHONNOUSERSITE"] = "1"
+    return environment
 
 
 def stop(processes: Collection[Process], *, timeout_s: float) -> list[Process]:
@@ -124,12 +132,14 @@ def read_output(process: Process) -> bytes:
 
 def output_tail(process: Process) -> str:
     """Return the last lines of `read_output`."""
-    return "\n".join(read_output(process).decode(errors="replace").splitlines()[-_TAIL_LINES:])
+    lines = read_output(process).decode(errors="replace").splitlines()
+    return "\n".join(lines[-_TAIL_LINES:])
 
 
 def http_get(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> str:
     """Return the body from `http_exchange`."""
-    return http_exchange(endpoint, path, timeout_s=timeout_s, tls=tls)[1]
+    _, body = http_exchange(endpoint, path, timeout_s=timeout_s, tls=tls)
+    return body
 
 
 def http_exchange(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> tuple[str, str]:
@@ -146,7 +156,8 @@ def http_exchange(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLCon
         if tls is not None:
             sock = stack.enter_context(tls.wrap_socket(sock, server_hostname=host))
         sock.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
-        head, _, body = stack.enter_context(sock.makefile("rb")).read().decode().partition("\r\n\r\n")
+        response = stack.enter_context(sock.makefile("rb"))
+        head, _, body = response.read().decode().partition("\r\n\r\n")
         return head, body
     return "", ""
 
@@ -197,7 +208,8 @@ def describe_exit(exit_code: int | None) -> str:
     if exit_code >= 0:
         return f"exited with code {exit_code}"
     names = {member.value: member.name for member in signal.Signals}  # real-time signals have no name
-    return f"was killed by {names.get(-exit_code, f'signal {-exit_code}')}"
+    name = names.get(-exit_code, f"signal {-exit_code}")
+    return f"was killed by {name}"
 
 
 def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:
@@ -231,6 +243,8 @@ def _status(process: Process) -> str:
             return psutil.STATUS_DEAD
         status = handle.status()
         # A zombie keeps its files, locks and ports until its last thread has exited.
-        return psutil.STATUS_RUNNING if status == psutil.STATUS_ZOMBIE and handle.num_threads() > 1 else status
+        if status == psutil.STATUS_ZOMBIE and handle.num_threads() > 1:
+            return psutil.STATUS_RUNNING
+        return status
     except psutil.NoSuchProcess:
         return psutil.STATUS_DEAD

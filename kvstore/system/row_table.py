@@ -4,7 +4,7 @@
 
 The table is a header and *cells*, all of them 64-bit words. A cell is 0, or holds a *tag* from a key's hash and a row
 id. A key's cell is the first one from its hash on that has its tag or is empty. Cells are never freed, so a key keeps
-its cell. The few keys that share one share the id of their newest row, and so a cell's value only grows.
+its cell. If several keys share a cell, it holds the id of the newest of their rows, so a cell's value only grows.
 
 The memory is a sealed memfd, which users open through `/proc`. Unlike a file in the directory, it cannot be damaged,
 truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Only 64-bit Linux has a table.
@@ -26,6 +26,7 @@ from xxhash import xxh3_64_intdigest
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE
 
+# The index of each word of the header, and of the first cell.
 _SEED, _CELL_COUNT, _TXN_OPERATIONS_MAX, _CHECKPOINTED_END, _VALID_UNTIL_MS, _FIRST_CELL = range(6)
 _WORD_BYTES: Final = 8
 ROW_MASK: Final = (1 << 48) - 1
@@ -54,8 +55,10 @@ def _find_cell(words: memoryview, key: bytes) -> tuple[int, int, int]:
     digest = xxh3_64_intdigest(key, words[_SEED])
     index = _FIRST_CELL + digest % words[_CELL_COUNT]
     tag = digest & _TAG_MASK
-    while (cell := words[index]) and cell & _TAG_MASK != tag:
+    cell = words[index]
+    while cell and cell & _TAG_MASK != tag:
         index += 1
+        cell = words[index]
     return index, cell, tag
 
 
@@ -79,6 +82,7 @@ class RowTableWriter:
             memory = resources.enter_context(mmap.mmap(self._fd, size_bytes))
             self._words = resources.enter_context(memoryview(memory).cast("Q"))
             self._resources = resources.pop_all()
+
         self._words[_SEED] = secrets.randbits(64)  # so that nobody can choose keys that make searches long
         self._words[_CELL_COUNT] = cell_count
         self._words[_TXN_OPERATIONS_MAX] = min(txn_operations_max, ROW_MASK)
@@ -92,14 +96,15 @@ class RowTableWriter:
         index, cell, tag = _find_cell(self._words, key)
         if not cell:
             self._free_cells -= 1
-        if tag | row > cell:
-            self._words[index] = tag | row
+        new_cell = tag | row
+        if new_cell > cell:
+            self._words[index] = new_cell
 
     def publish(self, *, valid_until: float, checkpointed_end: int) -> None:
         """Let users read through the table, which must have all keys.
 
         Args:
-            valid_until: When they stop by themselves, on `monotonic_clock`.
+            valid_until: When users stop reading through the table unless it is published again, on `monotonic_clock`.
             checkpointed_end: The rows below this id are in the main file of `state.db`.
         """
         if not self.is_withdrawn:
@@ -108,7 +113,7 @@ class RowTableWriter:
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def withdraw(self) -> None:
-        """Send the users to the node."""
+        """End local reads through this table, so that users ask the node instead."""
         if not self.is_withdrawn:
             self.is_withdrawn = True
             self._free_cells = 0
@@ -158,7 +163,8 @@ class RowTableReader:
 
     def find_cell(self, key: bytes) -> tuple[int, int]:
         """Return the index and the value of a key's cell."""
-        return _find_cell(self.words, key)[:2]
+        index, cell, _ = _find_cell(self.words, key)
+        return index, cell
 
     def is_published(self) -> bool:
         """Return whether the node lives, has published the table and has not withdrawn it. This takes no lock."""
@@ -188,7 +194,7 @@ def open_table(pid: int, name: str, *, confirm: Callable[[], bool] = lambda: Tru
 
     Args:
         confirm: Returns whether `pid` is still the node. It is called only once a table has been found, and before
-            that is opened. Anyone can name a memfd as a table.
+            the table is opened. Any process can give a memfd the name of a table.
     """
     if not _HAS_ATOMIC_WORDS:
         return None
@@ -196,8 +202,9 @@ def open_table(pid: int, name: str, *, confirm: Callable[[], bool] = lambda: Tru
     with suppress(OSError):
         for number in os.listdir(descriptors):
             with suppress(FileNotFoundError):  # closed meanwhile
-                if _is_table(f"{descriptors}/{number}", name):
-                    return _open_if_table(f"{descriptors}/{number}", name) if confirm() else None
+                link = f"{descriptors}/{number}"
+                if _is_table(link, name):
+                    return _open_if_table(link, name) if confirm() else None
     return None
 
 

@@ -92,7 +92,8 @@ def check_own(path: str | Path, status: os.stat_result) -> None:
     """Raise `UnsafePath` for a file that another user could have planted, or that belongs to that user's store."""
     if status.st_uid != os.geteuid():
         raise _foreign(path, status)
-    if stat.S_ISREG(status.st_mode) and status.st_nlink > 1 and status.st_mode & (stat.S_IROTH | stat.S_IWOTH):
+    is_hard_link = stat.S_ISREG(status.st_mode) and status.st_nlink > 1
+    if is_hard_link and status.st_mode & (stat.S_IROTH | stat.S_IWOTH):
         raise UnsafePath(f"{path} is a hard link to a file that other users can open; replace it with a copy")
 
 
@@ -123,10 +124,12 @@ def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple
             del way[1:]
             continue
         if name == "..":
-            way = way[:-1] or way
+            if len(way) > 1:  # the root is its own parent
+                way.pop()
             continue
+
         parent = way[-1]
-        entry = way[-1].path / name
+        entry = parent.path / name
         is_shared = _is_writable_by_strangers(parent, exclusive=exclusive)
         if is_shared and not parent.is_sticky:
             raise _writable_by_strangers(parent)
@@ -139,9 +142,11 @@ def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple
                 entry.mkdir(mode=0o755 if names else 0o700)
                 created.append(entry)
             status = entry.lstat()
+
         if stat.S_ISLNK(status.st_mode):
             _check_link(entry, status, parent, exclusive=exclusive)
-            if (links := links + 1) > _LINKS_MAX:
+            links += 1
+            if links > _LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
             names[:0] = entry.readlink().parts
         else:
@@ -185,7 +190,7 @@ def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool
 
 
 def _is_private_group(group: int, users: frozenset[int]) -> bool:
-    """Return whether this process is in the group, and no known user but `users` is. A pod's `fsGroup` is like that."""
+    """Return whether the group includes this process and no known user beyond `users`, as a pod's `fsGroup` does."""
     if group not in (os.getegid(), *os.getgroups()):
         return False
     members = {account.pw_uid for account in pwd.getpwall() if account.pw_gid == group}

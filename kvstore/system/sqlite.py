@@ -52,7 +52,8 @@ def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = Fals
     """
     # SQLite 3.40 skips the list of free pages if the first object that it checks is a view, as it can be here. A
     # wrong entry there lets a later write overwrite a page in use. Checking `sqlite_master` always includes that list.
-    for pragma in ("integrity_check(1)" if with_indexes else "quick_check(1)", "quick_check(sqlite_master)"):
+    whole_file_check = "integrity_check(1)" if with_indexes else "quick_check(1)"
+    for pragma in (whole_file_check, "quick_check(sqlite_master)"):
         result = str(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
         if result != "ok":
             return " ".join(result.splitlines()[:2])  # a heading, then one line per error

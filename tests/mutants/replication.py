@@ -84,17 +84,17 @@ MUTANTS: Final = (
         "deletes all cached responses on flush",
         Edit(
             RetrySessions.flush,
-            "[(id_, s.evicted_through) for id_, s in changed if s.evicted_through]",
-            "[(id_, s.highest_sequence) for id_, s in changed]",
+            "_EVICT_RESPONSES, evictions)",
+            "_EVICT_RESPONSES, [(id_, s.highest_sequence) for id_, s in self._changed.items()])",
         ),
         test="tests/state/test_retry_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
         "returns the newest cached response for any retry",
         Edit(
-            RetrySessions.lookup,
-            "_BY_SEQUENCE, session_id, sequence)",
-            "_BY_SEQUENCE, session_id, session.highest_sequence)",
+            RetrySessions._cached_result,
+            "_BY_SEQUENCE, session.id, sequence)",
+            "_BY_SEQUENCE, session.id, session.highest_sequence)",
         ),
         test="tests/state/test_retry_sessions.py::test_retry_of_older_request_gets_its_own_response",
     ),
@@ -120,12 +120,12 @@ MUTANTS: Final = (
     Mutant(
         "leaves evicted responses on disk",
         # Without the function name, the call becomes a tuple and runs no SQL.
-        Edit(RetrySessions.flush, "executemany(_EVICT_RESPONSES,", "(_EVICT_RESPONSES,"),
+        Edit(RetrySessions.flush, "self._connection.executemany(_EVICT_RESPONSES,", "(_EVICT_RESPONSES,"),
         test="tests/state/test_retry_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
         "does not persist the cached revisions of puts",
-        Edit(RetrySessions.flush, "s.puts.pack()", 'b""'),
+        Edit(RetrySessions.flush, "changed.puts.pack()", 'b""'),
         test="tests/state/test_retry_sessions.py::test_retry_gets_cached_response_without_reapplying",
     ),
     Mutant(

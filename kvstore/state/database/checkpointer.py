@@ -62,10 +62,13 @@ class Checkpointer:
             raise self._wal_error(error) from error
 
     def is_due(self) -> bool:
-        """Return whether the WAL has grown by `CHECKPOINT_BYTES` since the last checkpoint. Only its file can tell."""
+        """Return whether the WAL has grown by `CHECKPOINT_BYTES` since the last checkpoint."""
+        # SQLite does not report the WAL's length, so check whether the frame at that distance is in use.
         try:
             salt = self._read_salt(_HEADER_SALT_OFFSET)
-            frames = CHECKPOINT_BYTES // self._page_bytes + (self._last_frames if salt == self._last_salt else 0)
+            frames = CHECKPOINT_BYTES // self._page_bytes
+            if salt == self._last_salt:  # the WAL has not been restarted
+                frames += self._last_frames
             frame_offset = _HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self._page_bytes)
             return any(salt) and self._read_salt(frame_offset + _FRAME_SALT_OFFSET) == salt
         except OSError as error:

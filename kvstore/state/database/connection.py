@@ -42,19 +42,7 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
             _configure_file(connection)
-            (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
-            connection.execute("PRAGMA synchronous = NORMAL")
-            (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
-            (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-            connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_BYTES // page_bytes}")
-            connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
-            connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
-            connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")  # shrink a WAL that grew in a long read
-            if (journal_mode, synchronous) != ("wal", _SYNCHRONOUS_NORMAL):
-                raise StateFormatError(
-                    f"{os.fspath(path)}: journal_mode and synchronous read back as {(journal_mode, synchronous)}, "
-                    f"expected {('wal', _SYNCHRONOUS_NORMAL)}"
-                )
+            _configure_connection(connection, path)
             _allocate_wal(connection, f"{os.fspath(path)}-wal")
         except BaseException:
             connection.close()
@@ -63,7 +51,8 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         cause = translate_open_error(error)
         if isinstance(cause, StateCorrupt | StateFull):
             raise cause from error
-        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY and _has_invalid_version_bytes(path):
+        is_read_only = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY
+        if is_read_only and _has_invalid_version_bytes(path):
             raise StateCorrupt(f"invalid version in the SQLite header: {error}") from error
         raise StateFailed(f"cannot use the state database {os.fspath(path)}: {error}") from error
     return connection
@@ -91,10 +80,30 @@ def _configure_file(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")
 
 
+def _configure_connection(connection: sqlite3.Connection, path: str | os.PathLike[str]) -> None:
+    (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
+    connection.execute("PRAGMA synchronous = NORMAL")
+    (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
+
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_BYTES // page_bytes}")
+    connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
+    connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+    connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")  # shrink a WAL that grew in a long read
+
+    found = (journal_mode, synchronous)
+    expected = ("wal", _SYNCHRONOUS_NORMAL)
+    if found != expected:
+        raise StateFormatError(
+            f"{os.fspath(path)}: journal_mode and synchronous read back as {found}, expected {expected}"
+        )
+
+
 def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
     """Return whether the write or read version, in bytes 18 and 19 of the SQLite header, is neither 1 nor 2."""
     with open(path, "rb") as file:
-        return not {*file.read(20)[18:]} <= {1, 2}
+        versions = file.read(20)[18:]
+    return any(version not in (1, 2) for version in versions)
 
 
 def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
@@ -160,7 +169,8 @@ class Database:
         if self._pragma("auto_vacuum") != _INCREMENTAL_VACUUM:
             return 0
         free = self._pragma("freelist_count")
-        return max(0, free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE)
+        used = self._pragma("page_count") - free
+        return max(0, free - used // _USED_PAGES_PER_FREE_PAGE)
 
     def vacuum(self, pages: int) -> None:
         """Release free pages in the caller's transaction."""

@@ -5,7 +5,7 @@
   `ttl_s` is negated for a lease that ends with its last key.
 - `retry_sessions`, `responses`: the clients' sequence numbers and cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
-- `authors`, `time_resets`: what it takes to read the stamps in `revisions` (`kvstore.state.stamps`).
+- `authors`, `time_resets`: the names and time corrections for the stamps in `revisions` (`kvstore.state.stamps`).
 - `runs`: who proposed the applied slots, which peers compare (`kvstore.state.timeline`).
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
 - `meta`: the format version, the limits that all replicas must share (`StateLimits`), a schema fingerprint, users,
@@ -78,7 +78,8 @@ def read_progress(connection: sqlite3.Connection) -> Progress:
     rows = list(PROGRESS.read(connection))
     if len(rows) != 1:
         raise StateCorrupt(f"table progress has {len(rows)} rows, expected 1")
-    return Progress._make(rows[0][1:])
+    _id, *counters = rows[0]
+    return Progress._make(counters)
 
 
 def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
@@ -116,8 +117,10 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
         if "revisions" in tables:
             raise StateCorrupt("table meta is missing")
         raise StateFormatError(f"not a state database: table meta is missing; found {sorted(tables)}")
+
     meta = dict(META.read(connection, "ORDER BY name"))
-    if (version := int(meta.get("format_version", FORMAT_VERSION))) != FORMAT_VERSION:
+    version = int(meta.get("format_version", FORMAT_VERSION))
+    if version != FORMAT_VERSION:
         raise StateFormatError(
             f"the state database has format {version}, but this release reads format {FORMAT_VERSION}: start the node "
             "with the release that wrote it, or run kv-admin rebuild"
@@ -133,8 +136,10 @@ def check_untrusted_schema(connection: sqlite3.Connection) -> None:
     Whoever made the file can also make its fingerprint. A view, a trigger or a generated column would then run as part
     of our queries, and could produce data without end.
     """
-    if unknown := _definitions(connection).items() - _own_definitions().items():
-        raise StateCorrupt(f"the definition of {min(map(repr, dict(unknown).values()))} is not this release's")
+    unknown = _definitions(connection).items() - _own_definitions().items()
+    if unknown:
+        first_name = min(repr(name) for _, name in unknown)
+        raise StateCorrupt(f"the definition of {first_name} is not this release's")
 
 
 def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
@@ -157,11 +162,8 @@ def write_fingerprint(connection: sqlite3.Connection) -> None:
 
 def _fingerprint(connection: sqlite3.Connection) -> str:
     """Checksum the definitions of tables and views. Root page numbers are excluded, as they differ in a copy."""
-    return str(
-        table_row_checksum(
-            tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name"))
-        )
-    )
+    definitions = tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name"))
+    return str(table_row_checksum(definitions))
 
 
 def _encode_limits(limits: StateLimits) -> dict[str, str]:
@@ -182,6 +184,12 @@ def _create_schema(connection: sqlite3.Connection) -> None:
     for table in CHECKSUMMED_TABLES:
         _create_table(connection, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
     connection.execute("CREATE INDEX leases_by_expiry ON leases (expires_at_ms)")
+    _create_views(connection)
+    META.write(connection, [("format_version", str(FORMAT_VERSION))])
+    write_fingerprint(connection)
+
+
+def _create_views(connection: sqlite3.Connection) -> None:
     # The `record` column holds an encoded key-value pair, whose last bytes are the value.
     value = "substr(record, length(record) - value_length + 1)"
     pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
@@ -190,6 +198,7 @@ def _create_schema(connection: sqlite3.Connection) -> None:
         " create_revision, revision AS mod_revision, version, lease FROM revisions r"
         " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
+
     cap = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
     time_ms = f"nullif(min(time_ms, ifnull(({cap}), time_ms)), 0)"
     connection.execute(
@@ -199,8 +208,6 @@ def _create_schema(connection: sqlite3.Connection) -> None:
         f" strftime('%Y-%m-%dT%H:%M:%fZ', {time_ms} / 1000.0, 'unixepoch') AS time,"
         " (SELECT nullif(name, '') FROM authors WHERE id = r.author) AS author FROM revisions r ORDER BY id"
     )
-    META.write(connection, [("format_version", str(FORMAT_VERSION))])
-    write_fingerprint(connection)
 
 
 def _create_table(
@@ -211,15 +218,17 @@ def _create_table(
     pk: tuple[str, ...],
     without_rowid: bool = False,
 ) -> None:
-    """Create a table. SQLite stores the statement and the fingerprint covers it, so no library may word it."""
+    """Create a table. The statement is built by hand, because the fingerprint covers its exact text."""
     definitions = []
     for column, kind in columns.items():
         primary_key = " PRIMARY KEY" if pk == (column,) else ""
         definitions.append(f'"{column}" {_COLUMN_TYPES[kind]}{primary_key} NOT NULL')
     if len(pk) > 1:
-        definitions.append("PRIMARY KEY (" + ", ".join(f'"{column}"' for column in pk) + ")")
+        key_columns = ", ".join(f'"{column}"' for column in pk)
+        definitions.append(f"PRIMARY KEY ({key_columns})")
     body = ",\n   ".join(definitions)
-    connection.execute(f'CREATE TABLE "{name}" (\n   {body}\n)' + (" WITHOUT ROWID" if without_rowid else ""))
+    options = " WITHOUT ROWID" if without_rowid else ""
+    connection.execute(f'CREATE TABLE "{name}" (\n   {body}\n){options}')
 
 
 def _text_if_printable(column: str) -> str:

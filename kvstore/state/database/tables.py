@@ -33,7 +33,8 @@ class ChecksummedTable:
         self.key = tuple(columns)[:key_length]
         self.without_rowid = without_rowid
         names = ", ".join(self.columns)
-        self._write = f"INSERT OR REPLACE INTO {name} ({names}) VALUES ({', '.join('?' * len(self.columns))})"  # noqa: S608 - constants
+        placeholders = ", ".join("?" * len(self.columns))
+        self._write = f"INSERT OR REPLACE INTO {name} ({names}) VALUES ({placeholders})"  # noqa: S608 - constants
         self._select = f"SELECT {names}"
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[tuple[Any, ...]]) -> None:
@@ -61,7 +62,8 @@ class ChecksummedTable:
 def table_row_checksum(row: tuple[Any, ...]) -> int:
     """Compute a CRC-32 of a row's values and types. Only the last value may be bytes.
 
-    The input is `[A, B]C` in UTF-8, with each value as `_literal` writes it, but bytes as they are.
+    For the row (A, B, C), the checksum covers the UTF-8 text `[A, B]C`. `_literal` formats each value except bytes,
+    which are used unchanged.
     """
     *others, last = row
     text = "[" + ", ".join(map(_literal, others)) + "]"
@@ -71,7 +73,7 @@ def table_row_checksum(row: tuple[Any, ...]) -> int:
 
 
 def _literal(value: object) -> str:
-    """Write a value as stored checksums expect, which must never change. `repr` differs between versions of Python."""
+    """Format a value for a checksum. The format must never change, and `repr` differs between versions of Python."""
     if isinstance(value, int):
         return f"{value:d}"
     if isinstance(value, str):
@@ -112,9 +114,22 @@ RESPONSES: Final = ChecksummedTable(
 # One row of counters, read as `schema.Progress`.
 PROGRESS: Final = ChecksummedTable(
     "progress",
-    {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "gc_revision": int, "next_row_id": int}
-    | {"sessions_opened": int, "clock_ms": int, "clock_round": int, "clock_acceptor_id": int}
-    | {"clock_batches_end": int, "clock_other_ballots_end": int, "time_ms": int, "state_hash": str},
+    {
+        "id": int,
+        "applied_end": int,
+        "revision": int,
+        "compacted_revision": int,
+        "gc_revision": int,
+        "next_row_id": int,
+        "sessions_opened": int,
+        "clock_ms": int,
+        "clock_round": int,
+        "clock_acceptor_id": int,
+        "clock_batches_end": int,
+        "clock_other_ballots_end": int,
+        "time_ms": int,
+        "state_hash": str,
+    },
 )
 
 CHECKSUMMED_TABLES: Final = (

@@ -49,21 +49,30 @@ class _TableScan:
         clause = f"FROM {self.table} t WHERE 1"
         parameters = dict(read_progress(connection)._asdict())
         if after is not None:
-            clause += f" AND ({key}) > ({', '.join(f':after{n}' for n in range(len(after)))})"
-            parameters |= {f"after{n}": column for n, column in enumerate(after)}
+            placeholders = _bind(parameters, "after", after)
+            clause += f" AND ({key}) > ({placeholders})"
+
         last = connection.execute(
             f"SELECT {key} {clause} ORDER BY {key} LIMIT 1 OFFSET {rows_max - 1}",
             parameters,
         ).fetchone()
         if last is not None:
-            clause += f" AND ({key}) <= ({', '.join(f':last{n}' for n in range(len(last)))})"
-            parameters |= {f"last{n}": column for n, column in enumerate(last)}
+            placeholders = _bind(parameters, "last", last)
+            clause += f" AND ({key}) <= ({placeholders})"
+
         self.check(connection, clause, parameters)
         for rule in self.rules:
             found = connection.execute(f"SELECT {key} {clause} AND ({rule.violation}) LIMIT 1", parameters).fetchone()
             if found is not None:
                 raise StateCorrupt(f"{rule.message} ({self.table} {', '.join(map(repr, found))})")
         return last
+
+
+def _bind(parameters: dict[str, Any], prefix: str, values: tuple[Any, ...]) -> str:
+    """Add `values` to a query's named `parameters`, and return their placeholders, separated by commas."""
+    named = {f"{prefix}{n}": value for n, value in enumerate(values)}
+    parameters.update(named)
+    return ", ".join(f":{name}" for name in named)
 
 
 _RULES: Final = {
@@ -116,8 +125,11 @@ def _plan(*, with_history: bool) -> list[_TableScan]:
 
 def count_steps(connection: sqlite3.Connection, *, rows_max: int) -> int:
     """Predict the number of steps of a full `Verification`. A step never spans two tables."""
-    queries = [f"SELECT count(*) FROM {scan.table}" for scan in _plan(with_history=True)]  # noqa: S608
-    return sum(connection.execute(query).fetchone()[0] // rows_max + 1 for query in queries)
+    steps = 0
+    for scan in _plan(with_history=True):
+        (rows,) = connection.execute(f"SELECT count(*) FROM {scan.table}").fetchone()  # noqa: S608
+        steps += rows // rows_max + 1
+    return steps
 
 
 class Verification:

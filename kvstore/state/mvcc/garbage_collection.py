@@ -52,7 +52,12 @@ class ScatteredWrites:
         pages = self._pages
         if (shift, page) not in pages:
             pages.add((shift, page))
-            self.count += 1 - ((shift, page - 1) in pages) - ((shift, page + 1) in pages)
+            self.count += 1
+            # The page shares its write with each adjacent page that has already changed.
+            if (shift, page - 1) in pages:
+                self.count -= 1
+            if (shift, page + 1) in pages:
+                self.count -= 1
 
     def clear(self) -> None:
         """Start again after a checkpoint."""
@@ -114,7 +119,7 @@ class GarbageCollector:
             self._pass = self._begin()
         if self._pass is not None:
             self.step_count += 1
-            self.paused_by.clear()  # their transfers cannot be finished now
+            self.paused_by.clear()  # the snapshot transfers that asked for a pause cannot be finished now
             self._collect(self._pass, rows_max)
 
     def _begin(self) -> _Pass | None:
@@ -136,6 +141,7 @@ class GarbageCollector:
         rows = self._keyspace.rows
         page = rows.page(current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
         lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
+
         garbage = []
         size = 0
         revision = 0
@@ -157,6 +163,7 @@ class GarbageCollector:
             if size >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
                 break
         rows.delete(garbage)
+
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
         self._keyspace.index.discard_journal_before(current.next_row)
         # Never resume beyond the rows of the pass's own revision: a later pass must delete their tombstones.

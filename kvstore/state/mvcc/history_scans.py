@@ -27,7 +27,9 @@ class ChangeReader:
         self._database = database
         self._keyspace = keyspace
         self._gc = gc
-        self._next_revision = self._next_row = 0  # where the last read ended; the next read usually starts there
+        # Where the last read ended. The next read usually starts there.
+        self._next_revision = 0
+        self._next_row = 0
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of changes, starting at row id `from_row` or, if `from_row` is 0, at `from_revision`.
@@ -45,6 +47,7 @@ class ChangeReader:
             raise Compacted(first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
             return []
+
         # Garbage collection leaves gaps in the row ids before `first_intact_revision`. Any other gap is corruption.
         may_start_late = not from_row and from_revision == self._gc.first_intact_revision
         try:
@@ -67,6 +70,7 @@ class ChangeReader:
         revision = 0
         revision_rows = 0
         revision_bytes = 0
+
         with closing(self._keyspace.rows.changes(start, end)) as rows:
             for change in rows:
                 is_gap_allowed = may_start_late and not changes
@@ -89,6 +93,7 @@ class ChangeReader:
             else:
                 if next_row < end:
                     raise StateCorrupt(f"row {next_row} is missing")
+
         if changes:
             self._next_revision = revision + 1
             self._next_row = next_row
@@ -177,6 +182,7 @@ def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, li
                 else:
                     _add_usage(usage, name, history_bytes=size_bytes)
         yield len(page)
+
         while len(usage) > _PREFIXES_MAX:
             length_max = max(map(len, usage)) - 1
             longer = usage

@@ -18,12 +18,13 @@ class HistorySize:
     """A running total of bytes, with a bounded number of *marks* that record it at past revisions.
 
     Attributes:
-        total_bytes: All that was added, including what has been collected.
+        total_bytes: All bytes ever added, including those that have been garbage-collected.
         next_mark_bytes: `mark` must be called once `total_bytes` reaches this value.
     """
 
     def __init__(self) -> None:
-        self.total_bytes = self.next_mark_bytes = 0
+        self.total_bytes = 0
+        self.next_mark_bytes = 0
         # The first mark is where garbage collection has got to.
         self._revisions = [0]
         self._totals = [0]
@@ -41,9 +42,10 @@ class HistorySize:
         self.next_mark_bytes = self.total_bytes + (self.total_bytes - self._totals[0]) // _RESOLUTION
 
     def on_collected(self, revision: int) -> None:
-        """Forget what a compaction at `revision` frees, because it has been deleted."""
+        """Stop counting the history that a compaction at `revision` frees, because it has been deleted."""
         index = self._last_mark(revision)
-        del self._revisions[:index], self._totals[:index]
+        del self._revisions[:index]
+        del self._totals[:index]
 
     @property
     def stored_bytes(self) -> int:

@@ -138,7 +138,8 @@ class _Cache:
 
     def discard(self, rows: Iterable[int]) -> None:
         cached = self.entries.keys() & rows
-        self._bytes_left += sum(map(len, map(self.entries.pop, cached))) + len(cached) * _CACHE_ENTRY_BYTES
+        evicted = map(self.entries.pop, cached)
+        self._bytes_left += sum(map(len, evicted)) + len(cached) * _CACHE_ENTRY_BYTES
 
 
 class HistoryTable:
@@ -162,7 +163,8 @@ class HistoryTable:
 
     def set_stamp(self, time_ms: int, author: int) -> None:
         """Set the stamp of the rows that are appended from now on."""
-        self._stamp = time_ms, author, (time_ms + (author & 0xFFFFFFFF) * _AUTHOR_FACTOR) % _STAMP_MODULUS
+        checksum = (time_ms + (author & 0xFFFFFFFF) * _AUTHOR_FACTOR) % _STAMP_MODULUS
+        self._stamp = (time_ms, author, checksum)
 
     def stamp(self, row: int) -> tuple[int, int]:
         """Return the time and the author that were stored with a row that must exist."""
@@ -183,6 +185,7 @@ class HistoryTable:
             self.observer(key, row)
         checksum = xxh3_64_digest(record, row)
         self._hash.add_rows(checksum)
+
         pending += header[:7]  # the id and `_SQL_FIELDS`
         pending += self._stamp
         pending += (crc32(key, crc32(packed, row)), checksum, packed, key, record)
@@ -204,9 +207,11 @@ class HistoryTable:
                 self.observer(key, row)
         record_checksums = list(map(xxh3_64_digest, records, rows))
         self._hash.add_rows(b"".join(record_checksums))
-        checksums = map(crc32, keys, map(crc32, packed, rows)), record_checksums
+        header_checksums = map(crc32, keys, map(crc32, packed, rows))
+
         stamps = (repeat(column, len(rows)) for column in self._stamp)
-        self._pending += chain.from_iterable(zip(*fields[:7], *stamps, *checksums, packed, keys, records, strict=True))
+        columns = (*fields[:7], *stamps, header_checksums, record_checksums, packed, keys, records)
+        self._pending += chain.from_iterable(zip(*columns, strict=True))
         self.next_row_id += len(rows)
         self._pending_bytes += sum(map(len, records)) + len(rows) * _PENDING_ROW_BYTES
         if self._pending_bytes >= _PENDING_BYTES_MAX:
@@ -220,7 +225,8 @@ class HistoryTable:
         step = _WIDTH * _ROWS_PER_INSERT
         for start in range(0, len(self._pending), step):
             columns = self._pending[start : start + step]
-            if sum(map(len, columns[_WIDTH - 1 :: _WIDTH])) <= _COPIED_BYTES_MAX:
+            records = columns[_WIDTH - 1 :: _WIDTH]
+            if sum(map(len, records)) <= _COPIED_BYTES_MAX:
                 # Pass the four BLOB columns as bytearrays. For each `bytes` parameter, sqlite3 searches for an
                 # adapter, which takes longer than copying a small value.
                 for blob in range(_WIDTH - 4, _WIDTH):
@@ -228,7 +234,9 @@ class HistoryTable:
                 if len(columns) == step:
                     self._connection.execute(_INSERT_MANY, columns)
                     continue
-            self._connection.executemany(_INSERT, [columns[n : n + _WIDTH] for n in range(0, len(columns), _WIDTH)])
+            rows = [columns[n : n + _WIDTH] for n in range(0, len(columns), _WIDTH)]
+            self._connection.executemany(_INSERT, rows)
+
         self._pending = []
         self._pending_bytes = 0
         self._first_buffered_row = self.next_row_id
@@ -256,9 +264,8 @@ class HistoryTable:
         if all(cached):
             return cached
         stored_end = self._first_buffered_row
-        loaded = self._load_records(
-            [row for row, hit in zip(rows, cached, strict=True) if not hit and row < stored_end]
-        )
+        missing = [row for row, hit in zip(rows, cached, strict=True) if not hit and row < stored_end]
+        loaded = self._load_records(missing)
         return [hit or loaded.get(row) or self.record(row) for row, hit in zip(rows, cached, strict=True)]
 
     def _load_records(self, rows: list[int]) -> dict[int, bytes]:
@@ -317,9 +324,9 @@ class HistoryTable:
         if start < self._first_buffered_row:
             with closing(self._connection.execute(f"{_CHANGES} {_BETWEEN}", (start, end))) as cursor:
                 yield from _verify_changes(cursor)
-        for offset in range(
-            max(start - self._first_buffered_row, 0) * _WIDTH, (end - self._first_buffered_row) * _WIDTH, _WIDTH
-        ):
+        buffer_start = max(start - self._first_buffered_row, 0) * _WIDTH
+        buffer_end = (end - self._first_buffered_row) * _WIDTH
+        for offset in range(buffer_start, buffer_end, _WIDTH):
             row, revision, _, version, _, previous, *_, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
@@ -331,7 +338,8 @@ class HistoryTable:
         Raises:
             StateCorrupt: If a row is altered, out of order or missing.
         """
-        count = last = 0
+        count = 0
+        last = 0
         with closing(self._connection.execute(f"{_HEADERS} FROM revisions t ORDER BY id")) as cursor:
             while page := cursor.fetchmany(_ROWS_PER_FETCH):
                 rows, checksums, headers, keys = zip(*page, strict=True)
@@ -341,7 +349,7 @@ class HistoryTable:
                     is_intact = False
                 if not is_intact or not all(map(lt, (last, *rows), rows)):
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
-                count = count + len(rows)
+                count += len(rows)
                 last = rows[-1]
                 yield keys, headers
         check_row_count(self._connection, count=count, last=last, next_row_id=self.next_row_id)
@@ -349,9 +357,8 @@ class HistoryTable:
 
 def try_read_row(connection: sqlite3.Connection, row: int) -> tuple[bytes, RowHeader, bytes] | None:
     """Return a row's key, header and value, or None if it is missing or fails a checksum. May raise `sqlite3.Error`."""
-    for _, header_checksum, packed, key, record_checksum, record in connection.execute(
-        _CHANGE_BY_ID, (row,)
-    ).fetchall():
+    found = connection.execute(_CHANGE_BY_ID, (row,)).fetchall()
+    for _, header_checksum, packed, key, record_checksum, record in found:
         if not type(packed) is type(key) is type(record) is bytes:
             return None
         if crc32(key, crc32(packed, row)) == header_checksum and xxh3_64_digest(record, row) == record_checksum:
@@ -376,9 +383,8 @@ def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str
     """Verify all columns of the rows selected by `clause`, which starts with `FROM revisions t`."""
     # This takes most of the time that a snapshot's sender needs, so SQLite compares the copies of the header's fields.
     query = f"{_CHANGES}, {_COPIES_MATCH} AND {_STAMP_MATCHES} {clause}"
-    for row, header_checksum, header, key, record_checksum, record, copies_match in connection.execute(
-        query, parameters
-    ):
+    for columns in connection.execute(query, parameters):
+        row, header_checksum, header, key, record_checksum, record, copies_match = columns
         try:
             is_intact = (
                 crc32(key, crc32(header, row)) == header_checksum and xxh3_64_digest(record, row) == record_checksum
@@ -401,7 +407,8 @@ def _read_garbage_collected_count(connection: sqlite3.Connection) -> int:
 def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:
     for row, checksum, header, key in cursor:
         # A flipped bit in SQLite's own encoding of a row can change the types of the row's columns.
-        if not (type(header) is type(key) is bytes and crc32(key, crc32(header, row)) == checksum):
+        are_bytes = type(header) is type(key) is bytes
+        if not are_bytes or crc32(key, crc32(header, row)) != checksum:
             raise _mismatch(row)
         yield row, header, key
 

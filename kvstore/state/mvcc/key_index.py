@@ -59,7 +59,8 @@ class KeyIndex:
     """
 
     def __init__(self) -> None:
-        self.memory_bytes = self.live_bytes = 0
+        self.memory_bytes = 0
+        self.live_bytes = 0
         self.last_tombstone_row = 0
         self.detached_leases: dict[int, None] = {}
         self.history_in_database = HistorySize()
@@ -81,11 +82,15 @@ class KeyIndex:
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
+
         key_bytes = sum(map(len, keys))
-        self.live_bytes += (len(keys) - len(deleted)) * ROW_OVERHEAD_BYTES + 2 * (key_bytes - sum(map(len, deleted)))
+        live_count = len(keys) - len(deleted)
+        live_key_bytes = key_bytes - sum(map(len, deleted))
+        self.live_bytes += live_count * ROW_OVERHEAD_BYTES + 2 * live_key_bytes
         self.memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
         # Each entry of `leased` starts with a lease id, whose bytes are already part of the overhead.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
+
         self._leased.update(leased)
         if deleted:
             for key, header in deleted_or_leased.items():
@@ -140,8 +145,11 @@ class KeyIndex:
             with_deleted: Include keys whose newest row is a tombstone.
         """
         page = _first(self._live, keys, size + 1, descending=descending)
-        if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending=descending)):
-            page = sorted(page + deleted, reverse=descending)
+        if with_deleted:
+            deleted = _first(self._deleted, keys, size + 1, descending=descending)
+            if deleted:
+                page = sorted(page + deleted, reverse=descending)
+
         size = min(size, _count_fitting(page))
         if len(page) <= size:
             return page, None
@@ -200,11 +208,12 @@ class KeyIndex:
         return next(self._leased.irange(prefix), b"").startswith(prefix)
 
     def lease_ids(self) -> Iterator[int]:
-        """Yield the id of each lease that has keys. The index may change between two of them."""
+        """Yield the id of each lease that has keys. The index may change during the iteration."""
         start = b""
         while (entry := next(self._leased.irange(start), None)) is not None:
             packed = entry[: len(_ZERO)]
-            yield (lease_id := int.from_bytes(packed, signed=True))
+            lease_id = int.from_bytes(packed, signed=True)
+            yield lease_id
             if lease_id == -1:  # the highest prefix
                 return
             start = (int.from_bytes(packed) + 1).to_bytes(len(_ZERO))
@@ -224,6 +233,7 @@ class KeyIndex:
         version, lease, value_length = _VERSION_LEASE_LENGTH.unpack(header)
         is_live = version != 0
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
+
         if old is not None:  # a tombstone without a predecessor is from a compacted revision
             self._count_history(key, old, header)
             if old[_VERSION] == _ZERO:
@@ -234,6 +244,7 @@ class KeyIndex:
             self.live_bytes += row_bytes + value_length
         else:
             self._add_deleted_bytes(header, len(key) + _KEY_OVERHEAD_BYTES)
+
         if old is None:
             self.memory_bytes += len(key) + _KEY_OVERHEAD_BYTES
             if is_live:
@@ -248,6 +259,7 @@ class KeyIndex:
             del shard[key]  # so that the dict and the list share one copy of the key
             self._add_to_journal(header, key, 1 if is_live else -1)
         shard[key] = header
+
         old_lease = _ZERO if old is None else old[_LEASE]
         if lease != old_lease:
             self._change_lease(key, old_lease, lease)
@@ -303,10 +315,12 @@ class KeyIndex:
             add(key)
         self.last_tombstone_row = int.from_bytes(tombstones[-1][_ROW])
         self._extend_journal(tombstones[0], keys, -1)
+
         memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
         revision = int.from_bytes(tombstones[0][_REVISION])
         self._add_deleted_bytes(tombstones[0], memory_bytes)
         self.history_in_index.add(memory_bytes, revision)
+
         tombstone_bytes = len(keys) * ROW_OVERHEAD_BYTES + 2 * key_bytes
         old_row_bytes = tombstone_bytes + value_bytes
         self.live_bytes -= old_row_bytes
@@ -356,14 +370,19 @@ class KeyIndex:
     def _trim_journal(self) -> None:
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
             # Discard the oldest eighth of the entries.
-            self.discard_journal_before(self._journal[len(self._journal) // 8][0] + 1)
+            row, _, _ = self._journal[len(self._journal) // 8]
+            self.discard_journal_before(row + 1)
 
     def discard_journal_before(self, row_id_end: int) -> None:
         """Discard the journal's entries for the rows before `row_id_end`."""
-        if oldest := self._journal[: bisect_left(self._journal, (row_id_end,))]:
-            del self._journal[: len(oldest)]
-            self._journal_start = oldest[-1][0] + 1
-            self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
+        count = bisect_left(self._journal, (row_id_end,))
+        if not count:
+            return
+        oldest = self._journal[:count]
+        del self._journal[:count]
+        last_row, _, _ = oldest[-1]
+        self._journal_start = last_row + 1
+        self._journal_bytes -= sum([len(key) for _, key, _ in oldest]) + count * _JOURNAL_ENTRY_BYTES
 
     def on_collected(self, revision: int) -> None:
         """Stop counting the history that a compaction at `revision` frees, because it has been deleted."""
@@ -407,17 +426,20 @@ class KeyIndexLoader:
         history = self._index.history_in_database
         from_bytes = int.from_bytes
         value_bytes = 0
+
         fields = _VERSION_LEASE_LENGTH.iter_unpack(b"".join(headers))
         for key, header, (version, lease, length) in zip(keys, headers, fields, strict=True):
             shard = shards[hash(key) % _SHARDS]
             value_bytes += length
-            if (old := shard.setdefault(key, header)) is header:  # this is the key's first row
+            old = shard.setdefault(key, header)
+            if old is header:  # this is the key's first row
                 add_key(key)
             else:
                 shard[key] = header
                 old_length = from_bytes(old[_LENGTH])
                 value_bytes -= old_length
-                if deleted_or_leased.pop(key, None) or not version:
+                was_deleted_or_leased = deleted_or_leased.pop(key, None)
+                if was_deleted_or_leased or not version:
                     count_history(key, old, header)
                 else:  # `count_history`, inlined: a million old versions load in 0.6 s instead of 1.0
                     history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
@@ -425,7 +447,7 @@ class KeyIndexLoader:
                         history.mark(from_bytes(header[_REVISION]))
             if not version or lease != _ZERO:
                 deleted_or_leased[key] = header
-        self._index.live_bytes += value_bytes  # `finish` adds the rest of the rows
+        self._index.live_bytes += value_bytes  # `finish` adds the keys and the overhead of each row
         self._newest_header = headers[-1]
 
     def finish(self) -> KeyIndex:
@@ -460,4 +482,5 @@ def _count_fitting(page: list[bytes]) -> int:
     """Return how many of the keys to take for a page of about `_PAGE_KEY_BYTES`."""
     if sum(map(len, page)) <= _PAGE_KEY_BYTES:
         return len(page)
-    return bisect_right(list(accumulate(map(len, page))), _PAGE_KEY_BYTES) + 1
+    running_totals = list(accumulate(map(len, page)))
+    return bisect_right(running_totals, _PAGE_KEY_BYTES) + 1

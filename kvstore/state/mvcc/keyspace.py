@@ -68,7 +68,8 @@ class Keyspace:
     @property
     def visible_revision(self) -> int:
         """The current revision, including the write transaction in progress if it has written anything."""
-        return self.revision + (self.rows.next_row_id > self._first_unfinished_row)
+        has_written = self.rows.next_row_id > self._first_unfinished_row
+        return self.revision + 1 if has_written else self.revision
 
     def check_readable(self, revision: int, *, current: int) -> None:
         """Raise `FutureRevision` or `Compacted` unless `revision` is readable. Zero or less means `current`."""
@@ -123,7 +124,10 @@ class Keyspace:
     def live_header(self, key: bytes) -> RowHeader | None:
         """Return the header of the key's newest row, or None if the key is absent or deleted."""
         packed = self.index.get(key)
-        return header if packed and (header := make_header(_unpack(packed))).version else None
+        if not packed:
+            return None
+        header = make_header(_unpack(packed))
+        return header if header.version else None
 
     def value(self, header: RowHeader) -> bytes:
         """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
@@ -139,8 +143,14 @@ class Keyspace:
         row, revision, create_revision, version, lease, _, length, _, _ = _unpack(packed)
         if not version:
             return _ABSENT
-        record = self.rows.record(row) if as_record or length else b""  # which ends with its value
-        return record if as_record else record[-length:], create_revision, revision, version, lease
+
+        if as_record:
+            value = self.rows.record(row)
+        elif length:
+            value = self.rows.record(row)[-length:]  # a record ends with its value
+        else:
+            value = b""
+        return value, create_revision, revision, version, lease
 
     # Scanning
 
@@ -181,8 +191,10 @@ class Keyspace:
                     headers[position] = b""
                 else:
                     older[position] = skip_link if skip_link >= row_id_end else previous
+
             positions = list(older)
-            for position, header in zip(positions, self.rows.headers(list(older.values())), strict=True):
+            older_headers = self.rows.headers(list(older.values()))
+            for position, header in zip(positions, older_headers, strict=True):
                 headers[position] = header
             yield (len(positions) + 3) // 4
         return headers
@@ -190,7 +202,8 @@ class Keyspace:
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
         """Count the keys of an interval that were live before row `row_id_end`. Like `page`, this needs a pin."""
         # The index can often derive the count from its list of recent changes. Otherwise, scan the interval.
-        if (known := self.index.count_live_before_row(span, row_id_end)) is not None:
+        known = self.index.count_live_before_row(span, row_id_end)
+        if known is not None:
             count, changes_examined = known
             yield 1 + changes_examined // 128
             return count
@@ -229,11 +242,13 @@ class Keyspace:
                     if _unpack(packed)[0] < row_id_end:
                         keys[key] = None
                     yield 1 + len(key) // BYTES_PER_WORK_UNIT
+
             for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
                 replaced = {
                     header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
                 }
-                for previous in map(make_header, map(_unpack, self.rows.headers(list(replaced)))):
+                for packed in self.rows.headers(list(replaced)):
+                    previous = make_header(_unpack(packed))
                     if previous.lease == lease_id:
                         keys[replaced[previous.row]] = None
                 yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_WORK_UNIT
@@ -247,7 +262,8 @@ class Keyspace:
             if not page:
                 return
             yield page
-            start = page[-1][1].row + 1
+            _, last_header = page[-1]
+            start = last_header.row + 1
 
     def first_row_id_after(self, revision: int) -> int:
         """Return the exclusive upper bound of the ids of all rows up to and including `revision`."""
@@ -304,6 +320,7 @@ class Keyspace:
         if skip_count == 0:
             skip_link = previous
         skip_count = (skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK
+
         header = (
             self.rows.next_row_id,
             revision,
@@ -317,6 +334,7 @@ class Keyspace:
         )
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
+
         if version and old_version and lease == old_lease:
             self.index.update_live_key_with_same_lease(
                 key, packed, revision=revision, length=len(value), old_length=old_length
@@ -333,6 +351,7 @@ class Keyspace:
         versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old]
         records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
         headers = self._extend(keys, values, records, old, (created, versions, leases))
+
         if old.count(_NO_HEADER) == len(keys) and not any(leases):
             self.index.add_new_keys_without_lease(keys, headers, value_bytes=sum(map(len, values)))
         else:
@@ -359,7 +378,8 @@ class Keyspace:
             zeros = [0] * len(keys)
             records = encode_tombstones(keys, revision)
             old = map(_unpack, self.index.headers(keys))
-            self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
+            tombstones = self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros))
+            self.index.delete(keys, tombstones)
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
@@ -388,9 +408,9 @@ class Keyspace:
         links = zip(previous, old_skip_links, old_skip_counts, strict=True)
         skip_links = [skip_link if skip_count else row for row, skip_link, skip_count in links]
         skip_counts = [(skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK for skip_count in old_skip_counts]
-        leading = (
-            list(range(self.rows.next_row_id, self.rows.next_row_id + len(keys))),
-            [self.revision + 1] * len(keys),
-            *new,
-        )
-        return self.rows.extend(keys, (*leading, previous, list(map(len, values)), skip_links, skip_counts), records)
+
+        row_ids = list(range(self.rows.next_row_id, self.rows.next_row_id + len(keys)))
+        revisions = [self.revision + 1] * len(keys)
+        value_lengths = list(map(len, values))
+        fields = (row_ids, revisions, *new, previous, value_lengths, skip_links, skip_counts)
+        return self.rows.extend(keys, fields, records)

@@ -83,16 +83,19 @@ class RangeScan:
         keyspace = self._keyspace
         has_filters = has_revision_filters(request)
         # A single key can be read directly if nothing was written after the requested revision.
-        if not (request.range_end or has_filters) and self._row_id_end == keyspace.rows.next_row_id:
+        is_single_key = not (request.range_end or has_filters)
+        if is_single_key and self._row_id_end == keyspace.rows.next_row_id:
             self._read_key()
             yield 1 + self.response_bytes // BYTES_PER_WORK_UNIT
             return
+
         keys = interval(request.key, request.range_end)
         with keyspace.pin(self._revision):
             if not request.count_only:
                 read = self._read_by_key if request.sort_target == RangeRequest.KEY else self._read_sorted
                 yield from read(keys)
-            if with_count and (request.count_only or has_filters or self._more):
+            may_have_skipped_keys = request.count_only or has_filters or self._more
+            if with_count and may_have_skipped_keys:
                 self._count = yield from keyspace.count(keys, self._row_id_end)
 
     def fill(self, response: RangeResponse, *, with_pairs: bool = True) -> RangeResponse:
@@ -107,14 +110,17 @@ class RangeScan:
     def _read_key(self) -> None:
         """Read the newest version of a single key, which is the most common request."""
         request = self._request
-        key = self._request.key
+        key = request.key
         header = self._keyspace.live_header(key)
-        self._count = int(header is not None)
-        if header is not None and not request.count_only:
-            self.parts.append(
-                _without_value(key, header) if request.keys_only else self._keyspace.rows.record(header.row)
-            )
-            self.response_bytes = len(key) + ITEM_OVERHEAD_BYTES + (0 if request.keys_only else header.value_length)
+        self._count = 0 if header is None else 1
+        if header is None or request.count_only:
+            return
+        if request.keys_only:
+            self.parts.append(_without_value(key, header))
+            self.response_bytes = len(key) + ITEM_OVERHEAD_BYTES
+        else:
+            self.parts.append(self._keyspace.rows.record(header.row))
+            self.response_bytes = len(key) + header.value_length + ITEM_OVERHEAD_BYTES
 
     def _read_by_key(self, rest: Interval | None) -> Resumable[None]:
         descending = self._request.sort_order == RangeRequest.DESCEND
@@ -137,7 +143,7 @@ class RangeScan:
         def sort() -> int:
             """Sort the rows, keep one more than the limit, and return the bytes freed."""
             rows.sort(key=itemgetter(0), reverse=self._request.sort_order == RangeRequest.DESCEND)
-            freed_bytes = sum(row[3] for row in rows[self._remaining + 1 :])
+            freed_bytes = sum(size for _, _, _, size in rows[self._remaining + 1 :])
             del rows[self._remaining + 1 :]
             return freed_bytes
 
@@ -145,8 +151,13 @@ class RangeScan:
             keys, headers, rest = yield from self._page(rest, _PAGE_ROWS)
             for key, packed in zip(keys, headers, strict=True):
                 header = make_header(ROW_HEADER.unpack(packed))
-                size = _SORTED_ROW_BYTES + (0 if field else header.value_length)
-                rows.append((getattr(header, field) if field else self._keyspace.value(header), key, packed, size))
+                if field:
+                    sort_value = getattr(header, field)
+                    size = _SORTED_ROW_BYTES
+                else:
+                    sort_value = self._keyspace.value(header)
+                    size = _SORTED_ROW_BYTES + header.value_length
+                rows.append((sort_value, key, packed, size))
                 held_bytes += size
                 # Sort only once half of the rows can be dropped, which keeps the number of sorts low.
                 if len(rows) > 2 * self._remaining + 2:
@@ -158,6 +169,7 @@ class RangeScan:
                 if not field:
                     yield 1 + size // BYTES_PER_WORK_UNIT
             yield len(keys) // 4
+
         sort()
         while rows and not self._more:
             _, sorted_keys, sorted_headers, _ = zip(*rows[:_PAGE_ROWS], strict=True)
@@ -185,15 +197,17 @@ class RangeScan:
         if not keys:
             return
         self._remaining -= len(keys)
+
         keys_only = self._request.keys_only
         rows, lengths = zip(*_ROW_AND_VALUE_LENGTH.iter_unpack(b"".join(headers)), strict=True)
         sizes = map(len, keys) if keys_only else map(add, map(len, keys), lengths)
         offsets = list(accumulate(sizes, initial=0))
+
         start = 0
         while start < len(keys):
-            bytes_left = (
-                _PAGE_BYTES if self._bytes_max is None else min(_PAGE_BYTES, self._bytes_max - self.response_bytes)
-            )
+            bytes_left = _PAGE_BYTES
+            if self._bytes_max is not None:
+                bytes_left = min(bytes_left, self._bytes_max - self.response_bytes)
             if bytes_left < 0:
                 self._more = True
                 return
@@ -201,6 +215,7 @@ class RangeScan:
             size = offsets[end] - offsets[start]
             self.response_bytes += size + (end - start) * ITEM_OVERHEAD_BYTES
             self._check_size(self.response_bytes)
+
             if keys_only:
                 records = list(map(_without_value, keys[start:end], map(ROW_HEADER.unpack, headers[start:end])))
             else:

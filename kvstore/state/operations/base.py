@@ -43,8 +43,8 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
     def required_version(self, request: RequestT) -> int:
         """Return the cluster version that added the operation, or the newest of the fields that the request uses.
 
-        Until the cluster has reached it, the request is refused before it enters the log, which the previous release
-        must still be able to apply. Return 0 for what the first release had.
+        Until the cluster has reached that version, the request is refused before it enters the log, which the previous
+        release must still be able to apply. Return 0 if the first release supports the request.
         """
 
     @abstractmethod
@@ -59,9 +59,9 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
     def plan(self, write_set: WriteSet, request: RequestT) -> ResponseT:
         """Write to the write set and return the response, or raise `RequestRejected`.
 
-        Charge each key that it reads with `write_set.budget.charge_access`. The write set charges for its puts.
+        Charge each key that is read with `write_set.budget.charge_access`. The write set charges for its puts.
         """
 
     @abstractmethod
     def new_rows(self, request: RequestT) -> list[NewRow]:
-        """Estimate what counts against the quota. A request with no rows is applied even when the store is full."""
+        """Estimate the rows that count against the quota. A request with none is applied even if the store is full."""

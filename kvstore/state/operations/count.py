@@ -24,7 +24,8 @@ class CountRules(Extension[RangeRequest, RangeResponse]):
 
     def plan(self, write_set: WriteSet, request: RangeRequest) -> RangeResponse:
         write_set.budget.charge_access(0)
-        return RangeResponse(count=write_set.keyspace.index.count(interval(request.key, request.range_end)))
+        keys = interval(request.key, request.range_end)
+        return RangeResponse(count=write_set.keyspace.index.count(keys))
 
     def new_rows(self, request: RangeRequest) -> list[NewRow]:
         return []

@@ -58,6 +58,7 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
     if header is None and request.HasField("lease_if_missing"):
         grant = request.lease_if_missing
         lease = keyspace.leases.grant(grant.ID, grant.TTL, grant.ends_with_keys).id
+
     response = IncrementResponse()
     texts = []
     for index, delta in enumerate(request.deltas):
@@ -67,6 +68,7 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
         else:
             response.overflowed.append(index)
         response.values.append(value)
+
     if texts:
         keyspace.put_each([key] * len(texts), texts, [lease] * len(texts))
     response.header.revision = keyspace.revision
@@ -83,7 +85,8 @@ def new_rows_of_increment(request: Increment) -> list[NewRow]:
 
 def _read(keyspace: Keyspace, key: bytes) -> int:
     """Return a counter's value, or raise `NotAnInteger`."""
-    if (header := keyspace.live_header(key)) is None:
+    header = keyspace.live_header(key)
+    if header is None:
         return 0
     text = keyspace.value(header) if header.value_length <= _DECIMAL_BYTES_MAX else b""
     if not _DECIMAL.fullmatch(text) or int(text) not in _VALUES:

@@ -39,20 +39,27 @@ class Administrator:
         # The leader promotes the learners in `promoting` once they have caught up. The others stay learners.
         read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
         # "join" starts a node; "add" only registers its address. Removals get likelier above three members.
+        remove_weight = 1 + 4 * max(0, len(configuration.members) - 3)
+        if not spares:
+            remove_weight += 2
         weights = {
             "join": 6 * len(spares),
             "add": len(spares),
             "promote": 4 * len(read_replicas) + len(configuration.promoting),
-            "remove": 1 + 4 * max(0, len(configuration.members) - 3) + 2 * (not spares),
+            "remove": remove_weight,
         }
-        match rng.choices(list(weights), list(weights.values()))[0]:
+        (kind,) = rng.choices(list(weights), list(weights.values()))
+
+        match kind:
             case "join":
                 machine_id = rng.choice(spares)
                 world.join(machine_id, node_id=self._node_id_for(machine_id), is_learner=rng.random() < 0.2)
             case "add":
-                self._request(AddMember(address_of(rng.choice(spares)), is_learner=rng.random() < 0.3), rng)
+                address = address_of(rng.choice(spares))
+                self._request(AddMember(address, is_learner=rng.random() < 0.3), rng)
             case "promote":
-                self._request(PromoteMember(node_id_of(rng.choice(configuration.learners))), rng)
+                learner = rng.choice(configuration.learners)
+                self._request(PromoteMember(node_id_of(learner)), rng)
             case "remove":
                 self._removing.add(node_id_of(member))
                 self._request(RemoveMember(node_id_of(member)), rng)
@@ -75,7 +82,8 @@ class Administrator:
         lost = consensus.acceptor_log_checker.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
         # The previous configuration needs a quorum too, until the newest one would stay in effect after a power loss.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
-        for entry in consensus.configurations[-1 if is_settled else -2 :]:
+        needing_quorum = consensus.configurations[-1:] if is_settled else consensus.configurations[-2:]
+        for entry in needing_quorum:
             staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}
             # Intact voters must outnumber all lost members, since a lost learner may yet be promoted.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
@@ -95,7 +103,8 @@ class Administrator:
     def _node_id_for(self, machine_id: MachineId) -> int:
         """Return the node id that `AddMember` reserved for the machine, or else the lowest free one >= `machine_id`."""
         configuration = self._world.consensus_checker.newest_configuration
-        if (reserved := configuration.member_at_address(address_of(machine_id))) is not None:
+        reserved = configuration.member_at_address(address_of(machine_id))
+        if reserved is not None:
             return node_id_of(reserved)
         return next(node_id for node_id in count(machine_id) if configuration.acceptor_id_of(NodeId(node_id)) is None)
 
@@ -109,7 +118,9 @@ class Administrator:
                     world.machines[machine_id].destroy()
 
         def on_outcome(outcome: ChangeOutcome | None) -> None:
-            if outcome and not outcome.refusal and isinstance(change, RemoveMember) and rng.random() < 0.5:
+            if not outcome or outcome.refusal:
+                return
+            if isinstance(change, RemoveMember) and rng.random() < 0.5:
                 # The reply has to cross the client network before the administrator can act on it.
                 world.client_link.send(lambda: destroy_removed(outcome))
 

@@ -178,10 +178,13 @@ def draw_plan(
     """
     if not kinds:
         return ()
-    enabled_kinds = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))] or [rng.choice(kinds)]
+    enabled_kinds = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))]
+    if not enabled_kinds:
+        enabled_kinds = [rng.choice(kinds)]
     weights = [_WEIGHTS.get(kind, 1.0) for kind in enabled_kinds]
     gap_s = end_s / rng.choice(mean_fault_count_choices)
     length_s = election_timeout_s * rng.choice((0.3, 1.0, 2.0))
+
     plan: list[Fault] = []
     at = election_timeout_s * rng.uniform(0.2, 1.0)
     while at < end_s * 0.95:
@@ -212,14 +215,12 @@ def draw_fixed_count(
 ) -> tuple[Fault, ...]:
     """Draw `count` membership changes, impairments or log corruptions to append to a plan, with ids from `first_id`."""
     faults = []
-    for fault_id, at in enumerate(
-        sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count)), first_id
-    ):
+    start_times = sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count))
+    for fault_id, at in enumerate(start_times, first_id):
         kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
         # Replacements last longer, because a node can be replaced only after being silent for an election timeout.
-        length_s = election_timeout_s * (
-            rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
-        )
+        timeouts = rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
+        length_s = election_timeout_s * timeouts
         if kind in IMPAIRMENT_FAULTS:
             length_s = election_timeout_s * rng.uniform(1.0, 8.0)
         fault = _draw(
@@ -231,7 +232,8 @@ def draw_fixed_count(
             until=min(at + length_s, end_s),
             election_timeout_s=election_timeout_s,
         )
-        faults.append(replace(fault, targets_leader=rng.random() < (0.6 if kind in IMPAIRMENT_FAULTS else 0.25)))
+        leader_chance = 0.6 if kind in IMPAIRMENT_FAULTS else 0.25
+        faults.append(replace(fault, targets_leader=rng.random() < leader_chance))
     return tuple(faults)
 
 
@@ -299,7 +301,8 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> L
         return ()  # all links of the target node
     if scope < 0.6 and kind is not FaultKind.ONE_WAY_PARTITION:
         return tuple(pairs)
-    return tuple(sorted(rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 3)))))
+    count = rng.randint(1, max(1, len(pairs) // 3))
+    return tuple(sorted(rng.sample(pairs, count)))
 
 
 def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, MachineId]], order: list[MachineId]) -> Links:
@@ -310,17 +313,22 @@ def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, Machine
             left = order[: rng.randint(1, len(order) - 1)]
             return tuple((a, b) for a, b in pairs if (a in left) != (b in left))
         case FaultKind.PARTIAL_PARTITION:
-            return _both_ways(rng.sample(undirected, rng.randint(1, len(undirected))))
+            count = rng.randint(1, len(undirected))
+            return _both_ways(rng.sample(undirected, count))
         case FaultKind.QUORUM_LOSS:  # order[0] is the center of the star.
             return _both_ways([link for link in undirected if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:
             neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}
             return _both_ways([link for link in undirected if frozenset(link) not in neighbours])
         case FaultKind.RESET:
-            return tuple(sorted(rng.sample(undirected, rng.randint(1, len(undirected)))))
+            count = rng.randint(1, len(undirected))
+            return tuple(sorted(rng.sample(undirected, count)))
         case _:
             return ()
 
 
 def _both_ways(links: list[tuple[MachineId, MachineId]]) -> Links:
-    return tuple(link for a, b in sorted(links) for link in ((a, b), (b, a)))
+    directed = []
+    for a, b in sorted(links):
+        directed += [(a, b), (b, a)]
+    return tuple(directed)

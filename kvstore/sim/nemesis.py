@@ -108,9 +108,11 @@ class Nemesis:
         node = self._world.leader() if fault.targets_leader else None
         in_service = [machine_id for machine_id, machine in self._world.machines.items() if machine.is_in_service]
         # `fault.node` counts from 1. It wraps around, because the plan cannot know how many machines are in service.
-        undo = self._inject(fault, node or in_service[(fault.node - 1) % len(in_service)])
+        target = node or in_service[(fault.node - 1) % len(in_service)]
+        undo = self._inject(fault, target)
         if undo is None:
             return
+
         self.fired[fault.kind] += 1
         self._world.trace.emit(FaultBegan(self._world.scheduler.now, fault.id, fault.kind.value, str(fault)))
         self._active[fault.id] = (fault, undo)
@@ -133,6 +135,11 @@ class Nemesis:
         if fault.links:
             return fault.links
         return tuple(link for link in self._world.network.links if machine.id in link)
+
+    def _pairs(self, fault: Fault, machine: Machine) -> Links:
+        """Return the pairs of nodes that the fault's links join, each once, with the lower id first."""
+        pairs = [(min(link), max(link)) for link in self._links(fault, machine)]
+        return tuple(dict.fromkeys(pairs))
 
     def _impair_links(self, fault: Fault, machine: Machine) -> _Undo | None:
         match fault.kind:
@@ -168,7 +175,7 @@ class Nemesis:
         """Drop all messages on the links. The nodes see a disconnection only if `fault.detected_after_s` is set."""
         undo = self._degrade_links(fault, machine, LinkFault(cut=True))
         if undo is not None and fault.detected_after_s is not None:
-            for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, machine)):
+            for one, other in self._pairs(fault, machine):
                 self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return undo
 
@@ -190,7 +197,7 @@ class Nemesis:
         return lambda: self._world.network.clear_fault(fault.id)
 
     def _reset_connections(self, fault: Fault, machine: Machine) -> _Undo | None:
-        pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, machine))
+        pairs = self._pairs(fault, machine)
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
             self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
@@ -203,7 +210,10 @@ class Nemesis:
         links = self._links(fault, machine)
         if not links:
             return None
-        for connection in rng.sample(network.connections(*rng.choice(links)), rng.choice((1, 1, 1, 2, 3, 4))):
+
+        one, other = rng.choice(links)
+        count = rng.choice((1, 1, 1, 2, 3, 4))
+        for connection in rng.sample(network.connections(one, other), count):
             detected_after_s = self._world.config.election_timeout_s * rng.uniform(0.5, 1.0)
             if fault.kind is FaultKind.STREAM_RESET:
                 network.reset([connection], detected_after_s=rng.choice((0.0, fault.detected_after_s)))
@@ -225,6 +235,7 @@ class Nemesis:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
         if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
             return None
+
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
         # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
@@ -236,6 +247,7 @@ class Nemesis:
         corruptor = _CORRUPTORS.get(fault.kind) or partial(
             LogFiles.roll_back_directory, last_record_known_to_peers=last_record_known_to_peers
         )
+
         machine.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
         if machine.disk.corrupt(corruptor, self._rng(fault)):
             machine.disk.is_rolled_back = fault.kind is FaultKind.DIRECTORY_ROLLBACK
@@ -268,8 +280,12 @@ class Nemesis:
             return None
         pause_s = self._world.config.election_timeout_s * self._rng(fault).uniform(0.01, 1.0)
 
+        def start() -> None:
+            if not self._stopped:
+                machine.start_if_down()
+
         def start_later() -> None:
-            self._world.scheduler.after(pause_s, lambda: None if self._stopped else machine.start_if_down())
+            self._world.scheduler.after(pause_s, start)
 
         machine.crash_at_failpoint(fault.failpoint, int(fault.amount), then=start_later)
         return machine.disarm_failpoint

@@ -76,13 +76,15 @@ class Simulation:
         """A client for each healed node, which shows that the node accepts a write."""
         self._elected_at: dict[Ballot, float] = {}
         self.trace.subscribe(self._record_election)
+
         self._recovery_timeout_s = self.config.world.recovery_timeout_s
         if any(fault.kind in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS for fault in self.config.plan):
             # A joining node may have to wait for a lost RPC to time out, which takes several election timeouts.
             # The timeout also doubles, because removing the leader causes another election.
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
-        self._healed_at = self._faults_end_at = 0.0
+        self._healed_at = 0.0
+        self._faults_end_at = 0.0
         self._recovery_s: float | None = None
         self._steps = self._run_phases()
 
@@ -105,10 +107,12 @@ class Simulation:
             world.step()
             yield True
         world.scheduler.now = self.config.safety_phase_s
+
         self._heal()
         yield from self._require_eventually(self._has_recovered)
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
+
         # Watchers keep reconnecting to test that watches resume. A few times suffice while the leases expire.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
@@ -180,6 +184,7 @@ class Simulation:
         self.trace.emit(PhaseBegan(0.0, "safety"))
         self.world.start()
         self.nemesis.start()
+
         timeout_s = self.config.world.election_timeout_s
         for number in range(1, self.config.clients - self.config.lease_holders + 1):
             client = self.world.add_client(f"client{number}")
@@ -192,6 +197,7 @@ class Simulation:
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             client.run(worker.script())
+
         for number in range(1, self.config.lease_holders + 1):
             holder = LeaseHolder(
                 number,
@@ -203,6 +209,7 @@ class Simulation:
             )
             self._workers += holder.clients
             holder.run()
+
         if self.config.uses_auth:
             self._start_access_control(timeout_s)
         self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))
@@ -228,16 +235,9 @@ class Simulation:
             client.stopping = True  # asks its workload to finish
         for watcher in self.world.watchers:
             watcher.reconnect_interval_max_s = self.config.world.election_timeout_s / 4
+
         nodes = self.world.machine_ids
-        if self.config.heal_majority_only:
-            # Leaving the leader unhealed tests that its peers resend the requests that they forwarded to it.
-            exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
-            leader = self.world.leader() if exclude_leader else None
-            candidates = [machine_id for machine_id in nodes if machine_id != leader]
-            size = self._rng.randint(len(nodes) // 2 + 1, len(candidates))
-            self.healed_nodes = tuple(sorted(self._rng.sample(candidates, size)))
-        else:
-            self.healed_nodes = nodes
+        self.healed_nodes = self._draw_majority() if self.config.heal_majority_only else nodes
         minority = tuple(machine_id for machine_id in nodes if machine_id not in self.healed_nodes)
         with self.world.errors_as_invariant_violations():
             self.nemesis.stop()
@@ -249,6 +249,15 @@ class Simulation:
                 client = self.world.add_client(f"probe{machine_id}")
                 self._probe_clients[machine_id] = client
                 client.run(write_until_success(client, machine_id, timeout_s=self.config.world.election_timeout_s))
+
+    def _draw_majority(self) -> tuple[MachineId, ...]:
+        nodes = self.world.machine_ids
+        # Leaving the leader unhealed tests that its peers resend the requests that they forwarded to it.
+        exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
+        leader = self.world.leader() if exclude_leader else None
+        candidates = [machine_id for machine_id in nodes if machine_id != leader]
+        size = self._rng.randint(len(nodes) // 2 + 1, len(candidates))
+        return tuple(sorted(self._rng.sample(candidates, size)))
 
     def _isolate_minority(self, minority: tuple[MachineId, ...]) -> None:
         for machine_id in minority:

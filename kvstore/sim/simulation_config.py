@@ -86,16 +86,20 @@ class SimulationConfig:
         """
         rng = seeded_rng(seed, "configuration")
         allowed = _AllowedFaults.of(kinds)
-        changes_members = bool(allowed.membership) and (
-            membership_profile or not allowed.common or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
-        )
-        world = _draw_world(
-            rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
-        )
+        if not allowed.membership:
+            changes_members = False
+        elif membership_profile or not allowed.common:
+            changes_members = True
+        else:
+            changes_members = rng.random() < _MEMBERSHIP_CHANGES_CHANCE
+
+        size = rng.choice(list(nodes))
+        world = _draw_world(rng, size, changes_members=changes_members, membership_profile=membership_profile)
         # Bounded drift rules out clock jumps, which must not be the only kind of fault then.
         world = _draw_features(seed, world, may_bound_drift=allowed.common != (FaultKind.CLOCK_JUMP,))
         if world.clock_drift:
             allowed = allowed._replace(common=tuple(k for k in allowed.common if k is not FaultKind.CLOCK_JUMP))
+
         safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
         plan = draw_plan(
@@ -107,6 +111,7 @@ class SimulationConfig:
             clock_drift=world.clock_drift,
             mean_fault_count_choices=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
+
         config = cls(
             world=world,
             plan=plan,
@@ -161,12 +166,14 @@ def _add_rare_faults(
     plan = config.plan
     if changes_members:
         plan += draw(kinds=allowed.membership, count=rng.randint(5, 10), first_id=len(plan) + 1)
+
     always_corrupts = membership_profile or not allowed.common
     if allowed.corruption and (always_corrupts or rng.random() < _CORRUPTION_CHANCE):
         count = rng.randint(1, 4) if membership_profile else rng.randint(3, 9)
         plan += draw(kinds=allowed.corruption, count=count, first_id=len(plan) + 1)
     # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
     heal_majority_only = config.heal_majority_only and plan == config.plan
+
     if allowed.impairment and (not allowed.common or rng.random() < _IMPAIRMENT_CHANCE):
         plan += draw(kinds=allowed.impairment, count=rng.randint(2, 6), first_id=len(plan) + 1)
     return replace(config, plan=plan, heal_majority_only=heal_majority_only)
@@ -184,8 +191,9 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
     priority_rng = seeded_rng(seed, "priorities")
     if priority_rng.random() < _LEADER_PRIORITIES_CHANCE:
         world = replace(world, leader_priorities=tuple(priority_rng.choices(range(4), k=world.nodes)))
-    world = replace(world, monitors_hosts=seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE)
-    return replace(world, thrifty_leader=seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE)
+    monitors_hosts = seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE
+    thrifty_leader = seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE
+    return replace(world, monitors_hosts=monitors_hosts, thrifty_leader=thrifty_leader)
 
 
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:

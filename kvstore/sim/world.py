@@ -120,6 +120,7 @@ class World:
             {machine_id: disk_rngs[machine_id] for machine_id in self.initial_members},
             reconfig_delay_slots=config.reconfig_delay_slots,
         )
+
         self.consensus_checker: ConsensusChecker = ConsensusChecker(
             self.invariant_tracker,
             cluster.initial_configuration.members,
@@ -138,6 +139,7 @@ class World:
             config.limits,
             read_clocks=self._read_clocks,
         )
+
         self.machines: dict[MachineId, Machine] = {}
         self.network = Network(
             self.machine_ids,
@@ -149,6 +151,7 @@ class World:
         )
         for machine_id in self.machine_ids:
             self.machines[machine_id] = self._create_machine(machine_id, cluster, disk_rngs[machine_id])
+
         self.client_link = ClientLink(self.scheduler, self.rng("client link"), latency_s=config.latency_s)
         self.clients: list[Client] = []
         self.serializable_reads: list[SerializableRead] = []
@@ -337,7 +340,9 @@ class World:
         clocks = [machine.clock for machine in self.machines.values()]
         if self.config.clock_drift:
             return ClockReadings(slowest=now * (1 - self.config.clock_drift / 2), fastest=now)
-        return ClockReadings(now - sum(clock.lost_s for clock in clocks), now + sum(clock.gained_s for clock in clocks))
+        lost_s = sum(clock.lost_s for clock in clocks)
+        gained_s = sum(clock.gained_s for clock in clocks)
+        return ClockReadings(slowest=now - lost_s, fastest=now + gained_s)
 
     # Inspection
 
@@ -391,7 +396,9 @@ class World:
     def caught_up(self, nodes: Iterable[MachineId]) -> bool:
         """Return whether all `nodes` are running and have applied every slot that a quorum has accepted."""
         end = self.consensus_checker.chosen_end
-        return end == self.consensus_checker.decided_end and all(
+        if end != self.consensus_checker.decided_end:
+            return False
+        return all(
             self.machines[machine_id].state is ProcessState.RUNNING
             and self.state_checker.applied_end(machine_id) == end
             for machine_id in nodes
@@ -441,6 +448,9 @@ class World:
 def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
     placeholder_id = AcceptorId(1)  # Replaced at start-up.
     errors_s = config.wall_clock_errors_s
+    wall_clock_start_s = None
+    if errors_s:
+        wall_clock_start_s = START_TIME_S + errors_s[(machine_id - 1) % len(errors_s)]
     return NodeSettings(
         paxos=PaxosConfig(
             acceptor_id=placeholder_id,
@@ -468,5 +478,5 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
         limits=config.limits,
         thrifty_leader=config.thrifty_leader,
         monitors_hosts=config.monitors_hosts,
-        wall_clock_start_s=START_TIME_S + errors_s[(machine_id - 1) % len(errors_s)] if errors_s else None,
+        wall_clock_start_s=wall_clock_start_s,
     )

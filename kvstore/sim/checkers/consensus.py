@@ -54,7 +54,8 @@ class _PromisePages:
 
 def _is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
     """Count a majority without the production quorum code, which is under test."""
-    return 2 * sum(voter in nodes for voter in configuration.voters) > len(configuration.voters)
+    voters = [voter for voter in configuration.voters if voter in nodes]
+    return 2 * len(voters) > len(configuration.voters)
 
 
 def _describe(value: Value | None) -> str:
@@ -122,12 +123,14 @@ class ConsensusChecker:
         self._nodes = {acceptor_id: _Node(acceptor_id) for acceptor_id in nodes}
         self.checks_value_selection = True
         """If False, a wrong proposal is reported only once it has made a second value chosen."""
+
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
         self._accepted_by: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
         self._promises: dict[Ballot, dict[AcceptorId, _PromisePages]] = {}
         self._promised_by: dict[Ballot, list[AcceptorId]] = {}
         """The senders of complete promises for each ballot, in order of completion."""
+
         self.configurations = [EffectiveConfiguration(Slot(0), initial)]
         self.chosen: dict[Slot, Value] = {}
         self.chosen_end = Slot(0)
@@ -213,7 +216,8 @@ class ConsensusChecker:
         self._checks["Agreement"] += 1
         if slot != node.decided_end:
             self._fail("Apply order", f"{node} decides slot {slot} instead of {node.decided_end}")
-        if (chosen := self.chosen.get(slot)) != value:
+        chosen = self.chosen.get(slot)
+        if chosen != value:
             self._fail("Agreement", f"{node} decides {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}")
         first_decision = self.decided.setdefault(slot, value)
         if first_decision != value:
@@ -225,6 +229,7 @@ class ConsensusChecker:
             self._fail(
                 "Agreement", f"{node} decides {_describe(value)} in slot {slot}; its log has {_describe(record.value)}"
             )
+
         self.logs[acceptor_id][slot] = value
         node.decided_end = Slot(slot + 1)
         self.decided_end = max(self.decided_end, node.decided_end)
@@ -271,6 +276,7 @@ class ConsensusChecker:
         self._checks["Linearizable reads"] += 1
         if ready.index < required:
             self._fail("Linearizable reads", f"{node} returns read index {ready.index}, below {required}")
+
         intermediate = (
             entry.configuration
             for entry in self.configurations
@@ -296,7 +302,9 @@ class ConsensusChecker:
             return
         if not isinstance(message, Promise) or message.ballot.acceptor_id != acceptor_id:
             return
-        promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.page_start))
+
+        promises = self._promises.setdefault(message.ballot, {})
+        promise = promises.setdefault(sender, _PromisePages(message.page_start))
         is_complete = promise.add_page(message)
         if is_complete:
             self._promised_by.setdefault(message.ballot, []).append(sender)
@@ -381,6 +389,7 @@ class ConsensusChecker:
                     f"two values in slot {slot} at {ballot}: {_describe(proposed)} and {_describe(value)}",
                 )
             return
+
         self._checks["Bounded resources"] += 1
         if slot >= node.decided_end + self._inflight_slots_max:
             self._fail("Bounded resources", f"{node} proposes in slot {slot} at decided_end {node.decided_end}")
@@ -402,6 +411,7 @@ class ConsensusChecker:
         own = node.records.get(slot)
         if isinstance(own, LearnRecord):
             return  # The slot is already decided. If another value was decided, no quorum can accept this ballot.
+
         highest = AcceptedEntry(slot, own.ballot, own.value) if own is not None and own.ballot < ballot else None
         start_slot = Slot(0)
         promised_by = self._promised_by.get(ballot, [])
@@ -416,6 +426,7 @@ class ConsensusChecker:
                 continue
             if slot >= start_slot and (highest is None or highest.value == value):
                 return
+
         proposed = label(value)
         if not _is_quorum(self.configuration_at(slot), (node.id, *promised_by)):
             objection = f"only nodes {[node.id, *promised_by]} have promised"
@@ -438,19 +449,18 @@ class ConsensusChecker:
             if self.proposals[slot, other] == accept.value:
                 continue
             low, high = sorted((other, ballot))
-            low_voters = self._accepted_by.get((slot, low), set())
-            possible_voters = {
-                acceptor_id
-                for acceptor_id, node in self._nodes.items()
-                if acceptor_id in low_voters
-                or (node.promised <= low and acceptor_id not in self.acceptor_log_checker.acceptors_with_lost_log)
-            }
-            if _is_quorum(self.configuration_at(slot), possible_voters):
+            if _is_quorum(self.configuration_at(slot), self._possible_voters(slot, low)):
                 values = {other: self.proposals[slot, other], ballot: accept.value}
                 older, newer = distinct_labels(values[low], values[high])
                 detail = f"slot {slot}: {older} at {low} may yet be chosen, and {high} proposes {newer}"
                 self._fail("Value selection", detail, slot=slot)
         ballots.append(ballot)
+
+    def _possible_voters(self, slot: Slot, ballot: Ballot) -> set[AcceptorId]:
+        """Return the acceptors that have voted in `slot` at `ballot`, or still could."""
+        have_voted = self._accepted_by.get((slot, ballot), set())
+        may_vote = {node.id for node in self._nodes.values() if node.promised <= ballot}
+        return have_voted | (may_vote - self.acceptor_log_checker.acceptors_with_lost_log)
 
     def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
         slot = vote.slot
@@ -464,6 +474,7 @@ class ConsensusChecker:
                     "Unique ballots",
                     f"{node} accepted {_describe(value)} in slot {slot} at {ballot}; proposed: {_describe(proposed)}",
                 )
+
         voters = self._accepted_by.setdefault((slot, ballot), set())
         voters.add(node.id)
         if not _is_quorum(self.configuration_at(slot), voters):
@@ -481,7 +492,6 @@ class ConsensusChecker:
             # A configuration whose epoch is outdated acts as a no-op.
             if isinstance(chosen, ClusterConfiguration) and chosen.epoch > self.newest_configuration.epoch:
                 self.acceptor_log_checker.on_configuration(self.newest_configuration, chosen)
-                self.configurations.append(
-                    EffectiveConfiguration(Slot(self.chosen_end + self._reconfig_delay_slots), chosen)
-                )
+                from_slot = Slot(self.chosen_end + self._reconfig_delay_slots)
+                self.configurations.append(EffectiveConfiguration(from_slot, chosen))
             self.chosen_end = Slot(self.chosen_end + 1)

@@ -76,17 +76,19 @@ class LeaseChecker:
         ballot = (origin.round, origin.acceptor_id)
         gap_s = now - self._last_batch_at
         proposed_at = self._proposed_at.pop(value, now)
-        if gap_s > _BATCH_GAP_MAX_S:  # the leader answers for the time until its proposal, but not for the wait after
+        if gap_s > _BATCH_GAP_MAX_S:  # count the time until the leader proposed, but not the wait for a quorum
             gap_s = min(max(0.0, proposed_at - self._last_batch_at), _BATCH_GAP_MAX_S)
         self._served_s += gap_s
         if ballot != self._last_ballot:
             self._served_s -= _LATE_PER_ELECTION_MAX_S
         self._last_batch_at = now
         self._last_ballot = ballot
+
         for lease_id in self.active:
             self._tracker.checks["Lease lifetime"] += 1
             lease = self._leases[lease_id]
-            if (late_s := self._served_s - lease.started_at - lease.ttl_s) > _LATE_MAX_S:
+            late_s = self._served_s - lease.started_at - lease.ttl_s
+            if late_s > _LATE_MAX_S:
                 self._tracker.fail("Lease lifetime", f"lease {lease_id} has outlived its TTL by {late_s:.3f} s")
 
     def on_apply(self, entry: Entry, result: CommandResult) -> None:
@@ -98,10 +100,12 @@ class LeaseChecker:
                 self._leases[result.ID] = _Lease(result.TTL, self._served_s)
                 self.active[result.ID] = None
             case LeaseRevokeResponse():
-                del self._leases[entry.lease_revoke.ID], self.active[entry.lease_revoke.ID]
+                del self._leases[entry.lease_revoke.ID]
+                del self.active[entry.lease_revoke.ID]
             case LeasesExpired(lease_ids):
-                for lease_id in filter(self.active.__contains__, entry.update_leases.renew):
-                    self._leases[lease_id].started_at = self._served_s
+                for lease_id in entry.update_leases.renew:
+                    if lease_id in self.active:
+                        self._leases[lease_id].started_at = self._served_s
                 for lease_id in lease_ids:
                     del self.active[lease_id]
                     lease = self._leases[lease_id]
@@ -194,7 +198,7 @@ class LockChecker:
             self._tracker.checks["Mutual exclusion"] += 1
             oldest = min(_wait_queue(model), key=lambda entry: entry.create_revision, default=None)
             if oldest is None or oldest.key != key:
-                owner = oldest and oldest.key
+                owner = None if oldest is None else oldest.key
                 self._tracker.fail(
                     "Mutual exclusion", f"{holder} locked {key!r} at revision {model.revision}; owner: {owner!r}"
                 )

@@ -36,12 +36,17 @@ class AcceptorLogChecker:
 
     def machine_of(self, acceptor_id: AcceptorId) -> MachineId:
         """Return the machine on which an acceptor runs or ran."""
-        return self._logs[acceptor_id][0] if acceptor_id in self._logs else node_id_of(acceptor_id)
+        if acceptor_id not in self._logs:
+            return node_id_of(acceptor_id)
+        machine_id, _ = self._logs[acceptor_id]
+        return machine_id
 
     def on_start(self, acceptor_id: AcceptorId, *, machine_id: MachineId, log_generation: int) -> None:
         """Check that an acceptor runs on the log that it first ran on."""
         self._checks["Stable identity"] += 1
-        if self._logs.setdefault(acceptor_id, (machine_id, log_generation)) != (machine_id, log_generation):
+        log = (machine_id, log_generation)
+        first_log = self._logs.setdefault(acceptor_id, log)
+        if log != first_log:
             self._fail("Stable identity", f"acceptor {acceptor_id} starts with a new log on machine {machine_id}")
 
     def on_log_reset(self, acceptor_id: AcceptorId | None) -> None:
@@ -105,6 +110,7 @@ class ReconfigurationChecker:
             self._check_transition(
                 ClusterConfiguration.of(previous.configuration), ClusterConfiguration.of(chosen.configuration)
             )
+
         if type(event) is StateCheckpointed:  # a node has synced its database to disk
             self._durable_ends[event.acceptor] = event.end
         elif type(event) is MembershipChangeAnswered and event.outcome.refusal:
@@ -121,11 +127,14 @@ class ReconfigurationChecker:
         name = f"configuration {chosen.epoch}"
         if chosen.epoch != previous.epoch + 1 or not self.is_durably_in_effect(previous):
             self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
+
         # `change_ids` ends with the id of the request for this change. The id is empty if the leader acted on its own.
-        if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
-            self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]} again")
-        if chosen.change_ids[-1] and chosen.change_ids[-1] in self._refused:
-            self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]}, which was refused")
+        change_id = chosen.change_ids[-1]
+        if change_id and change_id in previous.change_ids:
+            self._fail("Reconfiguration", f"{name} carries out request {change_id} again")
+        if change_id and change_id in self._refused:
+            self._fail("Reconfiguration", f"{name} carries out request {change_id}, which was refused")
+
         for voter in set(chosen.voters) - set(previous.voters):
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
@@ -135,6 +144,7 @@ class ReconfigurationChecker:
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.acceptor_id_of(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")
+
         has_joined = bool(chosen.storage_ids.keys() - previous.storage_ids.keys())
         if set(previous.members) - set(chosen.members):
             self.completed["replacements" if has_joined else "removals"] += 1

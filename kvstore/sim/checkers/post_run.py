@@ -69,7 +69,8 @@ class PostRunChecker:
         self._tracker.checks["Linearizability"] += len(reads)
         for model, _ in self._replay():
             for read in by_revision.pop(model.revision, ()):
-                if not read.response.matches(expected := model.dry_run(read.action)):
+                expected = model.dry_run(read.action)
+                if not read.response.matches(expected):
                     self._tracker.fail("Linearizability", f"a serializable read got {read}; expected {expected}")
         if by_revision:
             self._tracker.fail("Linearizability", f"serializable reads got revisions that never existed: {by_revision}")
@@ -80,8 +81,9 @@ class PostRunChecker:
         for model, changes in self._replay():
             for key, before in changes:
                 after = model.get(key)
-                values = (kv and kv.value for kv in (after, before))
-                events.append(WatchEvent(model.revision, key, *values))
+                value = None if after is None else after.value
+                prev_value = None if before is None else before.value
+                events.append(WatchEvent(model.revision, key, value, prev_value))
         return events
 
     def check_lock(self, lock: LockChecker) -> None:

@@ -67,8 +67,11 @@ class SessionModel:
         if request.replaces in self._sessions and self._sessions[request.replaces].is_transient:
             del self._sessions[request.replaces]
         of_kind = [id_ for id_, session in self._sessions.items() if session.is_transient == request.is_transient]
-        if len(of_kind) >= (self._limits.transient_sessions_max if request.is_transient else self._limits.sessions_max):
-            del self._sessions[min(of_kind, key=lambda id_: (self._sessions[id_].last_used_slot, id_))]
+        sessions_max = self._limits.transient_sessions_max if request.is_transient else self._limits.sessions_max
+        if len(of_kind) >= sessions_max:
+            least_recently_used = min(of_kind, key=lambda id_: (self._sessions[id_].last_used_slot, id_))
+            del self._sessions[least_recently_used]
+
         if not isinstance(result, RetrySessionOpened) or result.session <= self._newest_id:
             return f"expected a new session id above {self._newest_id}"
         self._newest_id = result.session
@@ -115,11 +118,14 @@ class SessionModel:
             if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest_sequence:
                 break
             if sequence > session.evicted_through and session.sizes[sequence]:
-                session.evicted_through = session.evicted_for_size_through = sequence
+                session.evicted_through = sequence
+                session.evicted_for_size_through = sequence
         session.sizes = {s: size for s, size in session.sizes.items() if s > session.evicted_through}
 
 
 def _actual_outcome(result: CommandResult) -> _Outcome:
     if isinstance(result, Rejection) and result.session_expired:
         return _Outcome.EXPIRED
-    return _Outcome.EVICTED if isinstance(result, Rejection) and result.outcome_unknown else _Outcome.COMPLETED
+    if isinstance(result, Rejection) and result.outcome_unknown:
+        return _Outcome.EVICTED
+    return _Outcome.COMPLETED

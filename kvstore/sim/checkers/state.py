@@ -9,7 +9,6 @@ index.
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
@@ -110,10 +109,13 @@ class StateChecker:
                 "Atomic apply",
                 f"node {machine_id} has rows beyond applied_end {applied_end}: {rows_from_unapplied_slots}",
             )
+
         self._checks["Bounded resources"] += 1
         if exceeded_limits:
             self._fail("Bounded resources", f"node {machine_id} exceeds limits at {applied_end}: {exceeded_limits}")
-        node.applied_end = node.sqlite_committed_end = applied_end
+
+        node.applied_end = applied_end
+        node.sqlite_committed_end = applied_end
         node.reads.clear()
         node.pending_confirmations.clear()
 
@@ -160,8 +162,11 @@ class StateChecker:
             self._check_responses(machine_id, slot, batch, results)
 
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
-        responses = list(chain.from_iterable(map(split_result, results, map(count_requests, batch.entries))))
+        responses: list[CommandResult] = []
+        for entry, entry_result in zip(batch.entries, results, strict=False):
+            responses += split_result(entry_result, count_requests(entry))
         encoded = [encode_result(response) for response in responses]
+
         expected = self._encoded_results.get(slot)
         self._checks["Determinism"] += 1
         if expected is not None:
@@ -172,6 +177,7 @@ class StateChecker:
             return
         self._encoded_results[slot] = encoded
         self.results[slot] = responses
+
         # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
@@ -257,9 +263,8 @@ class StateChecker:
 
     def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
-        self._latest_successful_confirmation = max(
-            self._latest_successful_confirmation, self._nodes[machine_id].pending_confirmations.pop(read_id)
-        )
+        number = self._nodes[machine_id].pending_confirmations.pop(read_id)
+        self._latest_successful_confirmation = max(self._latest_successful_confirmation, number)
 
     def on_read_allowed(self, machine_id: MachineId, request_id: object, *, applied_end: int) -> None:
         """Check that a read sees a recent enough state, and that leadership was confirmed after the read arrived."""

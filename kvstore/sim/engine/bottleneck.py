@@ -57,9 +57,14 @@ class Bottleneck:
             transfer = transfers[0]
             size_bytes = min(transfer.remaining_bytes, self._bytes_per_s * _SEGMENT_S)
             transfer.remaining_bytes -= size_bytes
-            callback = transfer.on_progress if transfer.remaining_bytes else transfers.popleft().on_done
+            if transfer.remaining_bytes:
+                callback = transfer.on_progress
+            else:
+                callback = transfer.on_done
+                transfers.popleft()
             if transfers:
                 self._waiting[connection] = transfers
+
             self._empty_at = max(self._empty_at, now) + size_bytes / self._bytes_per_s
             self._scheduler.at(self._empty_at, partial(self._on_segment_passed, callback))
 

@@ -90,6 +90,7 @@ class SimulatedDisk:
         self._trace = trace
         self._checker = checker
         self._log_write_s = log_write_s
+
         self.files = LogFiles(NodeId(machine_id), scheduler)
         if machine_id in cluster.peers:
             self.files.bootstrap(cluster)
@@ -99,6 +100,7 @@ class SimulatedDisk:
         self._log: MemoryAcceptorLog | None = None
         self._unsynced_write: LogWrite | None = None  # always the first of the commits since the last sync
         self.busy_until = 0.0
+
         self.slowdowns: dict[int, float] = {}
         """The latency factor of each active fault, by fault id. The largest applies."""
         self.next_write_fails = False
@@ -183,10 +185,16 @@ class SimulatedDisk:
         self.next_write_stalls_s = 0.0
         self.busy_until = max(self.busy_until, self._scheduler.now) + delay_s
         log = self._log
-        self._scheduler.at(self.busy_until, lambda: on_done() if log is self._log else None)
+
+        def finish() -> None:
+            if log is self._log:  # otherwise the process has crashed
+                on_done()
+
+        self._scheduler.at(self.busy_until, finish)
 
     def _on_write_durable(self, *, during_crash: bool) -> None:
-        if (write := self._unsynced_write) is not None:
+        write = self._unsynced_write
+        if write is not None:
             self._unsynced_write = None
             self._trace.emit(LogWritePersisted(self._scheduler.now, self._machine_id, write, during_crash=during_crash))
             assert self.acceptor_id is not None
@@ -210,7 +218,7 @@ class SimulatedDisk:
         if power_lost:
             self.lose_unsynced_commits(keep=self._rng.randint(0, self.files.unsynced_commits))
             self.files.lose_unsynced_marks(self._rng)
-        self._on_write_durable(during_crash=True)  # the next start syncs it, before it can say anything
+        self._on_write_durable(during_crash=True)  # the next start syncs the write before it sends anything
         self.busy_until = 0.0
         self._log = None
 

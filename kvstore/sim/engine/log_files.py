@@ -26,19 +26,24 @@ _BACKUPS_MAX: Final = 4
 _MARKS_SYNCED_WITHIN_S: Final = 0.01
 
 
+class _WrittenMark(NamedTuple):
+    at: float
+    mark: HighWaterMark
+
+
 class _HighWaterFile(MemoryHighWater):
     """A high-water mark that becomes durable after a delay. Until then a power loss may restore an older mark."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__()
         self._scheduler = scheduler
-        self._marks: deque[tuple[float, HighWaterMark]] = deque()
+        self._marks: deque[_WrittenMark] = deque()
         """The latest durable mark and all later ones, with their write times."""
 
     @property
     def durable_sequence(self) -> int:
         self._sync()
-        return self._marks[0][1].sequence
+        return self._marks[0].mark.sequence
 
     def write_durably(self, mark: HighWaterMark) -> None:
         self._marks.clear()
@@ -46,16 +51,16 @@ class _HighWaterFile(MemoryHighWater):
 
     def write(self, mark: HighWaterMark) -> None:
         self.mark = mark
-        self._marks.append((self._scheduler.now, mark))
+        self._marks.append(_WrittenMark(self._scheduler.now, mark))
         self._sync()
 
     def lose_power(self, rng: Random) -> None:
         self._sync()
-        self.mark = rng.choice(self._marks)[1]
+        self.mark = rng.choice(self._marks).mark
 
     def _sync(self) -> None:
         until = self._scheduler.now - _MARKS_SYNCED_WITHIN_S
-        while len(self._marks) > 1 and self._marks[1][0] <= until:
+        while len(self._marks) > 1 and self._marks[1].at <= until:
             self._marks.popleft()
 
 
@@ -159,7 +164,8 @@ class LogFiles:
 
     def flip_bit(self, rng: Random) -> bool:
         """Flip one bit of a record."""
-        if not (sequences := self._sequences_up_to_mark()):
+        sequences = self._sequences_up_to_mark()
+        if not sequences:
             return False
         sequence = rng.choice(sequences)
         if self._is_in_wal(sequence):
@@ -170,14 +176,16 @@ class LogFiles:
 
     def lose_tail(self, rng: Random) -> bool:
         """Drop the end of the log."""
-        if not (sequences := self._sequences_up_to_mark()):
+        sequences = self._sequences_up_to_mark()
+        if not sequences:
             return False
         self._lose_from(rng.choice(sequences))
         return True
 
     def lose_synced_records(self, rng: Random) -> bool:
         """Drop records that the drive reported as synced, possibly keeping later ones."""
-        if not (sequences := self._sequences_up_to_mark()):
+        sequences = self._sequences_up_to_mark()
+        if not sequences:
             return False
         start = rng.randrange(len(sequences))
         if self._is_in_wal(sequences[start]):
@@ -190,7 +198,8 @@ class LogFiles:
     def roll_back_log(self, rng: Random) -> bool:
         """Restore the database from an older backup, keeping the current high-water mark."""
         current_version = self._back_up().version
-        if not (older := [backup for backup in self._backups if backup.version < current_version]):
+        older = [backup for backup in self._backups if backup.version < current_version]
+        if not older:
             return False
         self._restore(rng.choice(older))
         return True
@@ -198,7 +207,8 @@ class LogFiles:
     def roll_back_directory(self, rng: Random, *, last_record_known_to_peers: int) -> bool:
         """Restore the database and the mark from a backup that ends before the record `last_record_known_to_peers`."""
         # All peers know that this log has reached that record, so they can detect the rollback.
-        if not (older := [backup for backup in self._backups if backup.mark.sequence < last_record_known_to_peers]):
+        older = [backup for backup in self._backups if backup.mark.sequence < last_record_known_to_peers]
+        if not older:
             return False
         backup = rng.choice(older)
         self._restore(backup)
@@ -236,12 +246,16 @@ def _flip_bit(row: LogRow, rng: Random) -> LogRow:
     """Flip a bit in any column except the sequence, which is the row's key."""
     columns = [number for number, value in enumerate(row) if value is not None][1:]
     # Half of the flips hit the last column, which is the chain hash.
-    column = rng.choice(columns[-1:] if rng.random() < 0.5 else columns[:-1])
+    candidates = columns[-1:] if rng.random() < 0.5 else columns[:-1]
+    column = rng.choice(candidates)
+
     value = row[column]
     assert value is not None
     if isinstance(value, bytes):
         offset = rng.randrange(len(value))
-        changed: object = value[:offset] + bytes([value[offset] ^ 1 << rng.randrange(8)]) + value[offset + 1 :]
+        flipped = value[offset] ^ (1 << rng.randrange(8))
+        changed: object = value[:offset] + bytes([flipped]) + value[offset + 1 :]
     else:
-        changed = value ^ 1 << rng.randrange(max(1, value.bit_length()))
+        bit = rng.randrange(max(1, value.bit_length()))
+        changed = value ^ (1 << bit)
     return LogRow._make([*row[:column], changed, *row[column + 1 :]])

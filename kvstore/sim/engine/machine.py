@@ -129,7 +129,8 @@ class Machine:
         self._fetcher: SnapshotFetcher | None = None
         self.snapshots_sent = 0
         self.snapshot_problem: str | None = None
-        self._power_lost = self._has_lost_state = False
+        self._power_lost = False
+        self._has_lost_state = False
         self._process: SimulatedProcess | None = None  # None while the node is down or still starting
 
     # Lifecycle
@@ -140,6 +141,7 @@ class Machine:
         if self.disk.space.reason_not_to_start(self.scheduler.now) is not None:
             self.scheduler.after(self.settings.paxos.heartbeat_s, self.start_if_down)
             return
+
         self.clock.reset(self._rng.uniform(0.0, 1000.0))  # a monotonic clock starts at an arbitrary reading
         applied_end, state_hash = self.state_file.read_progress(self.settings.limits)
         # Check that the database on disk has no half-applied slot and no table that has outgrown its limit.
@@ -151,6 +153,7 @@ class Machine:
             rows_from_unapplied_slots=self.state_file.rows_from_unapplied_slots(),
             exceeded_limits=self.state_file.exceeded_limits(self.settings.limits),
         )
+
         if self._power_lost:
             self._booted_at = self.scheduler.now
         self._power_lost = False
@@ -217,7 +220,13 @@ class Machine:
                 return str(error)
             return None
 
-        self.tasks.spawn(find_failure(), lambda failure: self.shut_down(failure) if failure else self._start_up(log))
+        def on_done(failure: str | None) -> None:
+            if failure:
+                self.shut_down(failure)
+            else:
+                self._start_up(log)
+
+        self.tasks.spawn(find_failure(), on_done)
         self.tasks.wake()
 
     async def _join(self, log: MemoryAcceptorLog) -> None:
@@ -243,7 +252,8 @@ class Machine:
             if reason := reason_node_must_exit(configuration, log.acceptor_id):
                 raise JoinFailed(RefusalReason.NOT_FOUND, reason)
 
-        await self._snapshot_fetcher(log, Store(self.state_file.connection, self.settings.limits)).install_first(
+        store = Store(self.state_file.connection, self.settings.limits)
+        await self._snapshot_fetcher(log, store).install_first(
             min_applied_end=min_applied_end, peers=lambda: list(machines_of_peers(log)), refresh_peers=refresh_peers
         )
 
@@ -279,7 +289,7 @@ class Machine:
         self._fetcher.offer(source)
 
     async def _fetch_snapshots(self, fetcher: SnapshotFetcher) -> None:
-        """Install snapshots until one needs the room of the state."""
+        """Install snapshots until there is no room for one beside the current state database."""
         with suppress(StateInTheWay):
             await fetcher.run(self.replica, self.process.post)
 
@@ -291,7 +301,8 @@ class Machine:
 
     def _snapshot_fetcher(self, log: MemoryAcceptorLog, store: Store) -> SnapshotFetcher:
         async def fetch(source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
-            if (peer := machines_of_peers(log).get(source)) is None:
+            peer = machines_of_peers(log).get(source)
+            if peer is None:
                 raise SnapshotTransferError("not a member")
             connection = SnapshotConnection(self.network, sender=peer, receiver=self.id, timeout_s=self._rpc_timeout_s)
             serve = partial(self._machines[peer].serve_snapshot, LogHandshaker(log).create(source), request, connection)
@@ -322,7 +333,8 @@ class Machine:
 
     def _run(self, log: MemoryAcceptorLog) -> None:
         rng = Random(self._rng.getrandbits(64))  # noqa: S311
-        self._process = process = SimulatedProcess(self, log, self._new_cluster_clock(), rng)
+        process = SimulatedProcess(self, log, self._new_cluster_clock(), rng)
+        self._process = process
         self._fetcher = None
         self._snapshots = SnapshotSender(
             process.replica,
@@ -334,6 +346,7 @@ class Machine:
             run_blocking=run_in_simulated_thread,
             frame_rows_max=_SNAPSHOT_FRAME_ROWS,
         )
+
         recovered = process.recovered
         self.state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
@@ -382,6 +395,7 @@ class Machine:
         self.snapshot_problem = None
         if process is not None:
             process.end()
+
         self.disk.crash(power_lost=power_lost)
         if power_lost:
             self.state_file.lose_power()
@@ -390,8 +404,10 @@ class Machine:
         self._power_lost = power_lost
         if process is None:
             return
+
         # Peers notice the closed connections soon, unless a power loss kept them from being closed.
-        self.network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
+        detected_after_s = None if power_lost else self._rng.uniform(0.0, 0.01)
+        self.network.process_ended(self.id, detected_after_s=detected_after_s)
         if not power_lost:  # After a power loss, clients see no connection reset.
             process.node.reset_connections()
 
@@ -536,12 +552,14 @@ class Machine:
         )
         if member is None:
             return False
+
         rejection = listener.process.accept_handshake(self.process.handshaker.create(member))
         if rejection is None:
             return True
         if rejection.diverged_slot is not None:
             self._on_diverged(listener, rejection.diverged_slot)
             return False
+
         # The rejection may carry a newer member list than this node has.
         self.process.learn_configuration(rejection.configuration)
         # A handshake reports the number of the node's last log record (`log_sequence`) and its number of starts
@@ -558,7 +576,8 @@ class Machine:
             other = self._machines[machine_id]
             if not (self.is_up and other.is_up and other.acceptor_id == peer):
                 continue
-            if (slot := other.store.timeline.find_divergence(self.store.timeline.tail())) is not None:
+            slot = other.store.timeline.find_divergence(self.store.timeline.tail())
+            if slot is not None:
                 self._on_diverged(other, slot)
 
     def _on_diverged(self, other: "Machine", slot: int) -> None:
@@ -584,15 +603,17 @@ class Machine:
         """Answer a join request. Respond with None if unable to serve it."""
         if self.state is not ProcessState.RUNNING:
             respond(None)
-        else:
-            cluster = self.process.handshaker.cluster
-            parsed = parse_join_request(request, cluster)
-            if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
-                respond(parsed)
-            else:
-                self.change_membership(
-                    parsed, lambda outcome: respond(make_join_reply(cluster, outcome) if outcome else None)
-                )
+            return
+        cluster = self.process.handshaker.cluster
+        parsed = parse_join_request(request, cluster)
+        if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
+            respond(parsed)
+            return
+
+        def on_outcome(outcome: ChangeOutcome | None) -> None:
+            respond(make_join_reply(cluster, outcome) if outcome else None)
+
+        self.change_membership(parsed, on_outcome)
 
     def link_up(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is connected."""
@@ -628,7 +649,8 @@ class Machine:
             return outcome
 
         self.trace.emit(MembershipChangeRequested(self.scheduler.now, self.id, change))
-        node.start(key := object(), serve, lambda outcome: respond(None if isinstance(outcome, Unknown) else outcome))
+        key = object()
+        node.start(key, serve, lambda outcome: respond(None if isinstance(outcome, Unknown) else outcome))
         self.scheduler.after(self._rpc_timeout_s, partial(node.abandon, key, "timed out"))
 
     def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:

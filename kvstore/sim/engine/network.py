@@ -176,6 +176,7 @@ class Network:
         link = self.links[sender, to]
         connection = self.connection(sender, to, bulk=isinstance(message, BULK_MESSAGES))
         packet = Packet(message_id, sender, to, message, now, connection, connection.resets)
+
         if not connection.up:
             self._drop(packet, DropCause.NOT_CONNECTED)
         elif link.effect.cut:
@@ -227,7 +228,8 @@ class Network:
         if link.effect.reorder and self._rng.random() < link.effect.reorder:
             arrival += self._latency() * 20 * self._rng.random()  # long enough for later messages to overtake it
         else:
-            packet.connection.last_arrival = arrival = max(arrival, packet.connection.last_arrival)
+            arrival = max(arrival, packet.connection.last_arrival)
+            packet.connection.last_arrival = arrival
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
 
     def _arrive_in_part(self, link: Link, packet: Packet) -> None:
@@ -316,7 +318,8 @@ class Network:
     def clear_fault(self, fault_id: int) -> None:
         """End a fault on all links, release held messages and redial broken connections."""
         for link in self.links.values():
-            if (fault := link.faults.pop(fault_id, None)) is None:
+            fault = link.faults.pop(fault_id, None)
+            if fault is None:
                 continue
             if fault.bottleneck is not None:
                 fault.bottleneck.lift()
@@ -335,7 +338,12 @@ class Network:
 
     def connections(self, one: MachineId, other: MachineId) -> list[Connection]:
         """Return the four connections of a pair."""
-        return [self.connection(a, b, bulk=bulk) for a, b in ((one, other), (other, one)) for bulk in (False, True)]
+        return [
+            self.connection(one, other, bulk=False),
+            self.connection(one, other, bulk=True),
+            self.connection(other, one, bulk=False),
+            self.connection(other, one, bulk=True),
+        ]
 
     def is_connected(self, one: MachineId, other: MachineId) -> bool:
         """Return whether all four connections of a pair are up."""
@@ -357,7 +365,8 @@ class Network:
             connection.up = False
             self._end_stall(connection)
         if detected_after_s is not None:
-            self._scheduler.after(detected_after_s, partial(self._report_reset, [(c, c.resets) for c in connections]))
+            broken = [(connection, connection.resets) for connection in connections]
+            self._scheduler.after(detected_after_s, partial(self._report_reset, broken))
 
     def stall(self, connection: Connection, *, detected_after_s: float, duration_s: float = inf) -> None:
         """Stop delivery on a connection, or stall its next handshake if it is down. Neither end gets an error.

@@ -1,4 +1,4 @@
-"""The threads, calls and files that the production code for joining and for snapshots runs on in the simulator.
+"""Simulated threads, calls and files for the production code that joins a cluster and transfers snapshots.
 
 That code is asynchronous. Each run of a node has its own event loop, so a crash can interrupt it at every `await`.
 """
@@ -51,7 +51,12 @@ class BackgroundTasks(SimulatedEventLoop):
 
     def spawn(self, work: Coroutine[Any, Any, T], then: Callable[[T], None] = lambda _result: None) -> None:
         """Start a task, and pass its result to `then`. An exception in it fails the simulation."""
-        self.create_task(work).add_done_callback(lambda task: None if task.cancelled() else then(task.result()))
+
+        def on_done(task: "asyncio.Task[T]") -> None:
+            if not task.cancelled():
+                then(task.result())
+
+        self.create_task(work).add_done_callback(on_done)
 
     def wake(self) -> None:
         """Run the callbacks that are ready."""
@@ -100,7 +105,12 @@ async def run_in_simulated_thread(function: Callable[[], T]) -> T:
 async def wait_for_callback(start: Callable[[Callable[..., None]], None], *, timeout_s: float) -> Any:
     """Call `start` with a callback. Return the value that the callback first gets, or None after a timeout."""
     result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    start(lambda value=None: None if result.done() else result.set_result(value))
+
+    def callback(value: object = None) -> None:
+        if not result.done():
+            result.set_result(value)
+
+    start(callback)
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             return await result
@@ -125,7 +135,8 @@ class SnapshotConnection:
                 async for piece in snapshot:
                     pending += piece
                     if len(pending) >= _CHUNK_BYTES_MIN:
-                        if not await self._send_chunk(pending):
+                        is_consumed = await self._send_chunk(pending)
+                        if not is_consumed:
                             return
                         pending = b""
             await self._send_chunk(pending)
@@ -155,7 +166,8 @@ class SnapshotConnection:
                 item = "timed out"
             if isinstance(item, str):
                 raise SnapshotTransferError(item)
-            (chunk, acknowledge) = item
+
+            chunk, acknowledge = item
             is_consumed = False
             try:
                 await on_chunk(chunk)

@@ -165,6 +165,7 @@ class SimulatedProcess:
         self._state_checker = machine.state_checker
         self._trace = machine.trace
         self._traced_durable_end = 0  # the first slot that the last traced database checkpoint does not cover
+
         self.log = log
         self._acceptor_id = log.acceptor_id
         self.store = InstrumentedStore(
@@ -187,9 +188,11 @@ class SimulatedProcess:
             clock=cluster_clock,
             make_paxos=self._make_paxos,
         )
+
         self.watch_server = WatchServer(machine.id, self.store, machine.watch_rng)
         loop = SimulatedEventLoop(machine.scheduler, machine.clock, self.post)
         self.node = SimulatedNode(machine.id, self.replica, machine.state_checker, loop, self.wake)
+
         # This verifies connecting peers against the cluster id and the members that are recorded in the log.
         self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
         self._compared_run = self.handshaker.last_run
@@ -197,6 +200,7 @@ class SimulatedProcess:
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
+
         self.failpoint: Failpoint | None = None
         self._ended = False
         self.is_paused = False
@@ -205,15 +209,18 @@ class SimulatedProcess:
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
         if settings.monitors_hosts:
-            self._poll_host_monitor(
-                HostMonitor(
-                    heartbeat_s=settings.paxos.heartbeat_s,
-                    election_timeout_s=settings.paxos.election_timeout_s,
-                    traffic=self._traffic,
-                    send_probe=lambda peer: machine.network.send_probe(machine.id, self.peer_machines[peer]),
-                    on_vanished=lambda peer: self.post(partial(self.replica.host_vanished, peer)),
-                )
-            )
+            self._start_host_monitor()
+
+    def _start_host_monitor(self) -> None:
+        machine = self._machine
+        monitor = HostMonitor(
+            heartbeat_s=machine.settings.paxos.heartbeat_s,
+            election_timeout_s=machine.settings.paxos.election_timeout_s,
+            traffic=self._traffic,
+            send_probe=lambda peer: machine.network.send_probe(machine.id, self.peer_machines[peer]),
+            on_vanished=lambda peer: self.post(partial(self.replica.host_vanished, peer)),
+        )
+        self._poll_host_monitor(monitor)
 
     def _traffic(self, peer: AcceptorId) -> Traffic | None:
         machine_id = self.peer_machines.get(peer, self._machine.id)
@@ -323,10 +330,12 @@ class SimulatedProcess:
         self._timer_id += 1
         now = self._clock.now()
         if self._traced_durable_end != self._machine.state_file.durable_end:
-            end = self._traced_durable_end = Slot(self._machine.state_file.durable_end)
+            end = Slot(self._machine.state_file.durable_end)
+            self._traced_durable_end = end
             self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine.id, self._acceptor_id, end))
         if not (self.inbox or self.node.has_work):
             self._trace.emit(TimerFired(self._scheduler.now, self._machine.id))
+
         try:
             self._drain_inbox(now)
             self._run_steps(now)
@@ -335,6 +344,7 @@ class SimulatedProcess:
         self.watch_server.on_iteration_end()
         self.node.respond(())
         self.paxos.check_invariants()
+
         deadline = self.replica.next_deadline()
         if self._thrifty:
             deadline = min(deadline, self._thrifty.deadline)
@@ -386,7 +396,8 @@ class SimulatedProcess:
             case AppendLog(write):
                 self._append(write)
             case SyncLog():
-                if not self._disk.start_log_sync(lambda: self.post(self._on_log_synced)):
+                has_started = self._disk.start_log_sync(lambda: self.post(self._on_log_synced))
+                if not has_started:
                     self._machine.kill("disk error")
             case CheckpointState(job):
                 self._disk.start_sync(partial(self._finish_checkpoint, job))

@@ -61,7 +61,8 @@ class Clock:
         self._scheduler = scheduler
         self._since = 0.0  # the true time at which `_reading` was recorded
         self._reading = 0.0
-        self._gained_s = self._lost_s = 0.0
+        self._gained_s = 0.0
+        self._lost_s = 0.0
         self.rate = 1.0
         """Clock seconds per true second."""
 
@@ -132,7 +133,8 @@ class SimulatedEventLoop:
         asyncio._set_running_loop(self._as_asyncio)  # noqa: SLF001
         try:
             while self._ready:
-                if not (handle := self._ready.popleft()).cancelled():
+                handle = self._ready.popleft()
+                if not handle.cancelled():
                     handle._run()  # noqa: SLF001
         finally:
             asyncio._set_running_loop(outer_loop)  # noqa: SLF001

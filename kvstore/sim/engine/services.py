@@ -87,7 +87,8 @@ class SimulatedNode(ClientRequests):
 
     async def wait_for_read_index(self) -> None:
         """Wait until a local read is linearizable, and check that it is."""
-        self._checker.on_read_request(self._machine_id, check_id := object())
+        check_id = object()
+        self._checker.on_read_request(self._machine_id, check_id)
         await super().wait_for_read_index()
         self._checker.on_read_allowed(self._machine_id, check_id, applied_end=self.store.applied_end)
 
@@ -95,9 +96,13 @@ class SimulatedNode(ClientRequests):
         """Renew one lease."""
         (lease_id,) = lease_ids
         leases = self._checker.leases
-        leases.on_request(check_id := object(), lease_id)
+        check_id = object()
+        leases.on_request(check_id, lease_id)
         ttls_s = await super().keep_alive(lease_ids, is_urgent=is_urgent)
-        (leases.on_not_found if ttls_s[lease_id] < 0 else leases.on_granted_or_renewed)(check_id)
+        if ttls_s[lease_id] < 0:
+            leases.on_not_found(check_id)
+        else:
+            leases.on_granted_or_renewed(check_id)
         return ttls_s
 
     def status(self) -> NodeStatus:
@@ -138,7 +143,8 @@ class SimulatedNode(ClientRequests):
 
     def abandon(self, key: Hashable, reason: str) -> None:
         """Answer a call with an unknown outcome and cancel its task, unless it has been answered."""
-        if (respond := self._responders.pop(key, None)) is not None:
+        respond = self._responders.pop(key, None)
+        if respond is not None:
             respond(Unknown(reason))
         if key in self._tasks:
             self._tasks[key].cancel()
@@ -178,7 +184,9 @@ class SimulatedNode(ClientRequests):
             (result,) = await self.write_all([entry])
         except (TooManyRequests, NotProposed, NoLeader) as error:
             return Failed(error.message)
-        return Unknown(result.message) if isinstance(result, Rejection) and result.outcome_unknown else result
+        if isinstance(result, Rejection) and result.outcome_unknown:
+            return Unknown(result.message)
+        return result
 
     async def _open_session(self, entry: Entry) -> Reply:
         session = await self.open_session(token_hash=b"", is_transient=entry.open_session.is_transient)
@@ -194,7 +202,8 @@ class SimulatedNode(ClientRequests):
 
     def _on_session_results(self, session: int, results: Sequence[tuple[int, Result]]) -> None:
         for sequence, result in results:
-            if (future := self._session_writes.pop((session, sequence), None)) is not None:
+            future = self._session_writes.pop((session, sequence), None)
+            if future is not None:
                 future.set_result(result)
 
     async def _range(self, request: RangeRequest) -> Reply:
@@ -206,13 +215,15 @@ class SimulatedNode(ClientRequests):
             return Failed(error.message)
 
     async def _renew(self, lease_id: int) -> Reply:
-        return LeaseKeepAliveResponse(ID=lease_id, TTL=max((await self.keep_alive([lease_id]))[lease_id], 0))
+        ttls_s = await self.keep_alive([lease_id])
+        return LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttls_s[lease_id], 0))
 
     def _on_done(self, key: Hashable, task: "asyncio.Task[Any]") -> None:
         del self._tasks[key]
         if not (self._has_ended or task.cancelled()):
             reply = task.result()  # raises what a checker has found, even in an abandoned call
-            if (respond := self._responders.pop(key, None)) is not None:
+            respond = self._responders.pop(key, None)
+            if respond is not None:
                 respond(reply)
 
     @property

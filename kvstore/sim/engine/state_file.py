@@ -68,9 +68,9 @@ class StateFile:
             self.crash()
         else:
             # Until there are enough checkpoints, the empty database (None) counts as one.
-            survivors = (
-                [None, *self._checkpoints] if len(self._checkpoints) < _CHECKPOINTS_KEPT else [*self._checkpoints]
-            )
+            survivors: list[bytes | None] = [*self._checkpoints]
+            if len(survivors) < _CHECKPOINTS_KEPT:
+                survivors.insert(0, None)
             self.overwrite(self._rng.choice(survivors))
 
     def rows_from_unapplied_slots(self) -> list[str]:
@@ -80,39 +80,43 @@ class StateFile:
         applied_end, next_row_id, sessions_opened = self.connection.execute(
             "SELECT applied_end, next_row_id, sessions_opened FROM progress"
         ).fetchone()
-        return [
-            f"{label} {newest}"
-            for label, query, end in (
-                ("revisions row", "SELECT max(id) FROM revisions", next_row_id),
-                ("session used in slot", "SELECT max(last_slot) FROM retry_sessions", applied_end),
-                ("session", "SELECT max(id) FROM retry_sessions", sessions_opened + 1),
-            )
-            if (newest := self.connection.execute(query).fetchone()[0]) is not None and newest >= end
-        ]
+        checks = (
+            ("revisions row", "SELECT max(id) FROM revisions", next_row_id),
+            ("session used in slot", "SELECT max(last_slot) FROM retry_sessions", applied_end),
+            ("session", "SELECT max(id) FROM retry_sessions", sessions_opened + 1),
+        )
+        problems = []
+        for label, query, end in checks:
+            (newest,) = self.connection.execute(query).fetchone()
+            if newest is not None and newest >= end:
+                problems.append(f"{label} {newest}")
+        return problems
 
     def exceeded_limits(self, limits: StateLimits) -> list[str]:
         """Describe the session rows that exceed `limits` or are orphaned."""
-        return [
-            f"{label}: {found}"
-            for label, query, allowed in (
-                (
-                    "sessions",
-                    "SELECT count(*) FROM retry_sessions",
-                    limits.sessions_max + limits.transient_sessions_max,
-                ),
-                (
-                    "responses per session",
-                    "SELECT max(number) FROM (SELECT count(*) AS number FROM responses GROUP BY session)",
-                    limits.responses_per_session_max,
-                ),
-                (
-                    "orphaned responses",
-                    "SELECT count(*) FROM responses WHERE session NOT IN (SELECT id FROM retry_sessions)",
-                    0,
-                ),
-            )
-            if (found := self.connection.execute(query).fetchone()[0]) is not None and found > allowed
-        ]
+        checks = (
+            (
+                "sessions",
+                "SELECT count(*) FROM retry_sessions",
+                limits.sessions_max + limits.transient_sessions_max,
+            ),
+            (
+                "responses per session",
+                "SELECT max(number) FROM (SELECT count(*) AS number FROM responses GROUP BY session)",
+                limits.responses_per_session_max,
+            ),
+            (
+                "orphaned responses",
+                "SELECT count(*) FROM responses WHERE session NOT IN (SELECT id FROM retry_sessions)",
+                0,
+            ),
+        )
+        problems = []
+        for label, query, allowed in checks:
+            (found,) = self.connection.execute(query).fetchone()
+            if found is not None and found > allowed:
+                problems.append(f"{label}: {found}")
+        return problems
 
     def read_progress(self, limits: StateLimits) -> tuple[int, bytes]:
         """Return the `applied_end` and the hash of all applied changes that a starting process would find."""

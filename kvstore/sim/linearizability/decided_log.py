@@ -77,10 +77,12 @@ def _merge_logs(logs: Logs) -> tuple[dict[int, tuple[Command, ...]], list[Violat
     for replica, log in logs.items():
         for slot, commands in log:
             first_replica.setdefault(slot, replica)
-            if slots.setdefault(slot, tuple(commands)) != tuple(commands):
+            first_commands = slots.setdefault(slot, tuple(commands))
+            if first_commands != tuple(commands):
                 expected = f"{first_replica[slot]}: {slots[slot]}"
                 actual = f"{replica}: {tuple(commands)}"
                 violations.append(Violation(Anomaly.LOG_DIVERGENCE, (), expected, actual, slot=slot))
+
     gaps = [slot for slot in range(min(slots, default=0), max(slots, default=0)) if slot not in slots]
     violations += [Violation(Anomaly.MISSING_SLOT, (), "consecutive slots", "a gap", slot=slot) for slot in gaps]
     return slots, violations
@@ -172,6 +174,7 @@ class _LogChecker:
             by_action[request.action].append(request)
             if request.has_unknown_outcome and request.write_id is None:
                 candidates[request.action].append(request)
+
         for revision, execution in self._by_revision.items():
             command = execution.command
             if revision in self._matched_revisions or not command.from_client:
@@ -195,5 +198,6 @@ class _LogChecker:
     def _report(
         self, anomaly: Anomaly, requests: list[Request], expected: object, actual: object, at: _Execution | None = None
     ) -> None:
-        revision, slot = (at.response.revision, at.slot) if at else (None, None)
+        revision = at.response.revision if at else None
+        slot = at.slot if at else None
         self.violations.append(Violation(anomaly, collect_operations(requests), expected, actual, revision, slot))

@@ -211,7 +211,7 @@ class Request:
     @property
     def linearization_position(self) -> int:
         """Sort key in the linearization: 2r for the write that created revision r, 2r + 1 for requests that read it."""
-        return 2 * self.revision + (not self.changed_state)
+        return 2 * self.revision if self.changed_state else 2 * self.revision + 1
 
     def check_response(self, expected: Response) -> Violation | None:
         """Return a violation if the recorded response differs from `expected`."""
@@ -254,11 +254,11 @@ def _merge_attempts(attempts: list[Operation], write_id: tuple[int, int] | None)
     responses = [attempt.outcome for attempt in attempts if isinstance(attempt.outcome, Response)]
     return_times = [attempt.returned_at for attempt in attempts if isinstance(attempt.outcome, Response)]
     return Request(
-        tuple(attempts),
-        attempts[0].action,
-        min(attempt.invoked_at for attempt in viable_attempts or attempts),
-        min((at for at in return_times if at is not None), default=math.inf),
-        functools.reduce(_fill_missing_fields, responses) if responses else None,
+        operations=tuple(attempts),
+        action=attempts[0].action,
+        invoked_at=min(attempt.invoked_at for attempt in viable_attempts or attempts),
+        returned_at=min((at for at in return_times if at is not None), default=math.inf),
+        response=functools.reduce(_fill_missing_fields, responses) if responses else None,
         failed=not viable_attempts,
         write_id=write_id,
     )

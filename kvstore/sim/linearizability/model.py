@@ -186,9 +186,11 @@ class Model:
     def _put(self, put: Put) -> ApplyResult:
         self.revision += 1
         before = self._entries.get(put.key)
-        created, version = (before.create_revision, before.version + 1) if before else (self.revision, 1)
+        created = before.create_revision if before else self.revision
+        version = before.version + 1 if before else 1
         self._set(put.key, KeyValue(put.key, put.value, created, self.revision, version, put.lease))
-        return ApplyResult(Response(self.revision, (before,) if before else ()), ((put.key, before),))
+        response = Response(self.revision, (before,) if before else ())
+        return ApplyResult(response, changes=((put.key, before),))
 
     def _delete(self, entries: tuple[KeyValue, ...]) -> ApplyResult:
         for entry in entries:

@@ -105,7 +105,8 @@ class Client:
 
     def record_return(self, operation: int, outcome: Outcome) -> None:
         """Record the outcome of an operation."""
-        self.completed_operations += isinstance(outcome, Response)
+        if isinstance(outcome, Response):
+            self.completed_operations += 1
         self._context.recorder.record_return(operation, outcome, at=self._context.scheduler.now)
 
     def send_and_record(self, attempt: Attempt) -> Generator[Attempt, Reply | None, Reply | None]:
@@ -152,7 +153,11 @@ class Client:
                 link.send(lambda: machine.cancel(call))
                 on_reply(Unknown("timed out"))
 
-        self._call = call = Call(_request(attempt), lambda reply: link.send(lambda: on_reply(reply)), self.user)
+        def respond(reply: Reply) -> None:
+            link.send(lambda: on_reply(reply))
+
+        call = Call(_request(attempt), respond, self.user)
+        self._call = call
         context.trace.emit(ClientCalled(context.scheduler.now, self.name, call_id, attempt))
         link.send(lambda: machine.call(call))
         context.scheduler.after(attempt.timeout_s, on_timeout)
@@ -162,7 +167,8 @@ def write_until_success(client: Client, node: MachineId, *, timeout_s: float) ->
     """Write through `node` until one write succeeds."""
     for number in count(1):
         action = Put(KEY_PREFIX + b"probe", f"{client.name}.{number}".encode())
-        if response_of((yield from client.send_and_record(Attempt(node, action, timeout_s)))):
+        reply = yield from client.send_and_record(Attempt(node, action, timeout_s))
+        if response_of(reply):
             return
         yield Sleep(timeout_s / 10)
 
@@ -199,6 +205,7 @@ class Worker:
                 else:
                     self._switch_node()
                 continue
+
             action = self._choose_action()
             if isinstance(action, Range):
                 yield from self._read(action)
@@ -244,7 +251,8 @@ class Worker:
         serializable = self._rng.random() < 0.2
         for _ in range(_ATTEMPTS_MAX):
             attempt = Attempt(self._node, action, self._timeout_s, serializable=serializable)
-            if response := response_of((yield from self._client.send_and_record(attempt))):
+            reply = yield from self._client.send_and_record(attempt)
+            if response := response_of(reply):
                 if not action.range_end:
                     self._last_reads[action.key] = response
                 return
@@ -278,9 +286,8 @@ class Worker:
                 self._session = 0
                 return
             yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.record_return(
-            operation, Failed("never proposed") if never_proposed else Unknown("retries exhausted")
-        )
+        outcome = Failed("never proposed") if never_proposed else Unknown("retries exhausted")
+        self._client.record_return(operation, outcome)
 
     def _write_attempt(self, action: Write) -> Attempt:
         """Build an attempt. About half of the puts do not ask for `prev_kv`, so that both forms are tested."""

@@ -81,6 +81,7 @@ class LeaseHolder:
             yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
             if self._owner.stopping:
                 return
+
             request = LeaseGrantRequest(ID=self._first_lease_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
             put = {"key": b"ttl/%d" % request.ID, "lease": request.ID}
             txn = TxnRequest(success=[{"request_lease_grant": request}, {"request_put": put}])  # as kvclient grants
@@ -90,12 +91,15 @@ class LeaseHolder:
                 continue
             self._lease = request.ID
             self._renewed_at = requested_at
+
             for _ in range(self._rng.randint(1, 5)):
                 if self._lease:
-                    yield from self._hold_lock() if self._rng.random() < 0.5 else self._put()
+                    script = self._hold_lock() if self._rng.random() < 0.5 else self._put()
+                    yield from script
                 yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
                 if self._owner.stopping:
                     return
+
             lease, self._lease = self._lease, 0
             self._lock_checker.on_release(self._owner.name)
             if lease and self._rng.random() < 0.3:

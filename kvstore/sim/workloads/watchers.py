@@ -80,14 +80,7 @@ class Watcher:
 
     def check(self, all_events: Iterable[WatchEvent]) -> None:
         """Check the received events against `all_events`. Compaction may remove an event's previous value."""
-        key = self._request.key
-        end = self._request.range_end
-        expected = [
-            event
-            for event in all_events
-            if (key <= event.key < end if end else event.key == key)
-            and not any(event.revision in revisions for revisions in self.missed)
-        ]
+        expected = [event for event in all_events if self._must_receive(event)]
         self._tracker.checks["Watch delivery"] += len(expected)
         for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):
             lost_previous_value = self._is_history_compacted and actual == event._replace(prev_value=None)
@@ -96,8 +89,15 @@ class Watcher:
         if len(self.events) != len(expected):
             self._tracker.fail("Watch delivery", f"{self.name} got {len(self.events)} events of {len(expected)}")
 
+    def _must_receive(self, event: WatchEvent) -> bool:
+        key = self._request.key
+        end = self._request.range_end
+        is_watched = key <= event.key < end if end else event.key == key
+        return is_watched and not any(event.revision in revisions for revisions in self.missed)
+
     def _reconnect(self) -> None:
-        if (stream := self._stream) is not None:
+        stream = self._stream
+        if stream is not None:
             self._send(lambda _server: stream.close())
             self._stream = None
         self.connect()
@@ -105,9 +105,12 @@ class Watcher:
     def _open(self, connection: int, server: WatchServer) -> None:
         if connection != self._connection:
             return
-        self._stream = stream = server.hub.open(
-            lambda responses: self._scheduler.after(self._latency_s, lambda: self._receive(connection, responses))
-        )
+
+        def deliver(responses: Sequence[bytes]) -> None:
+            self._scheduler.after(self._latency_s, lambda: self._receive(connection, responses))
+
+        stream = server.hub.open(deliver)
+        self._stream = stream
         self._request.start_revision = self.revision + 1
         stream.create(self._request)
         stream.request_progress()
@@ -136,12 +139,14 @@ class Watcher:
             self.revision = response.compact_revision - 1
             self._canceled = True
             return
+
         self._fragments += map(_decode_event, response.events)
         if response.fragment:
             return
         events, self._fragments = self._fragments, []
         revision = response.header.revision
-        if revision < self.revision or any(not self.revision < event.revision <= revision for event in events):
+        are_in_range = all(self.revision < event.revision <= revision for event in events)
+        if revision < self.revision or not are_in_range:
             self._tracker.fail("Watch delivery", f"{self.name} at {self.revision} got revision {revision}: {events}")
         self.revision = revision
         self.events += events

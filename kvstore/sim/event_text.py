@@ -25,7 +25,7 @@ from kvstore.sim.linearizability.model import Put, Response
 
 _HASH_DIGITS: Final = 12
 
-# Each names only the fields that a reader needs to follow the protocol.
+# Each template names only the fields that a reader needs to follow the protocol.
 _LABELS: Final[Mapping[type, str]] = {
     paxos.PreVote: "PreVote",
     paxos.Prepare: "Prepare {ballot} from slot {page_start}",
@@ -58,7 +58,7 @@ def format_event(event: Event) -> str:
 
 
 def describe(value: object) -> str:
-    """Format a value with those of its fields that differ from their defaults."""
+    """Format a value with its fields, omitting the fields that have their default values."""
     match value:
         case Payload(data):
             batch = _try_decode(value)
@@ -73,9 +73,11 @@ def describe(value: object) -> str:
             return f"{value:.6f}"
         case bytes():
             text = value.decode("latin-1")
-            return repr(text) if text.isascii() and text.isprintable() else value.hex()[:_HASH_DIGITS]
+            is_readable = text.isascii() and text.isprintable()
+            return repr(text) if is_readable else value.hex()[:_HASH_DIGITS]
         case Mapping():
-            return "{" + ", ".join(f"{describe(key)}: {describe(value[key])}" for key in sorted(value)) + "}"
+            pairs = [f"{describe(key)}: {describe(value[key])}" for key in sorted(value)]
+            return "{" + ", ".join(pairs) + "}"
         case Sequence() if not isinstance(value, str):
             return f"[{', '.join(map(describe, value))}]"
         case _ if is_dataclass(value) or isinstance(value, Message):
@@ -89,7 +91,9 @@ def label(value: object) -> str:
     template = _LABELS.get(type(value))
     if template is not None:
         assert is_dataclass(value)
-        return template.format_map({field.name: label(getattr(value, field.name)) for field in fields(value)})
+        field_labels = {field.name: label(getattr(value, field.name)) for field in fields(value)}
+        return template.format_map(field_labels)
+
     match value:
         case paxos.PreVoteReply():
             return "PreVoteReply: " + ("rejected" if value.has_live_leader else "granted")
@@ -108,7 +112,7 @@ def label(value: object) -> str:
 
 
 def distinct_labels(first: Value, second: Value) -> tuple[str, str]:
-    """Label two different values. If their labels are equal, add what tells the values apart."""
+    """Label two different values. If their labels are equal, add each value's batch name or full contents."""
     if label(first) != label(second):
         return label(first), label(second)
     return _label_with_identity(first), _label_with_identity(second)
@@ -170,6 +174,7 @@ def _join_labels(values: Iterable[object]) -> str:
 
 
 def _fields_set(value: object) -> dict[str, object]:
+    """Return the fields of a dataclass or protobuf message that differ from their defaults."""
     if isinstance(value, Message):
         return {field.name: content for field, content in value.ListFields()}
     assert is_dataclass(value)

@@ -54,7 +54,10 @@ Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockR
 
 
 def grant_in(entry: Entry) -> LeaseGrantRequest:
-    """Return an entry's lease grant, which may be the first operation of a transaction. Its id is 0 if none exists."""
+    """Return an entry's lease grant, which may be the first operation of a transaction.
+
+    For an entry that grants no lease, the result is an empty request, whose lease id is 0.
+    """
     return entry.txn.success[0].request_lease_grant if entry.txn.success else entry.lease_grant
 
 
@@ -338,7 +341,7 @@ class Trace:
         self._subscribers: list[Callable[[Event], None]] = []
 
     def subscribe(self, listener: Callable[[Event], None]) -> None:
-        """Call `listener` synchronously with every later event. It must not modify the simulation."""
+        """Call `listener` synchronously with every later event. Listeners must not modify the simulation."""
         self._subscribers.append(listener)
 
     def emit(self, event: Event) -> None:

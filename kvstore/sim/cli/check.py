@@ -5,6 +5,7 @@ about what it exercised. A failing seed can be reduced to a minimal set of fault
 """
 
 import math
+import shlex
 import statistics
 import time
 from collections.abc import Callable, Sequence
@@ -54,7 +55,10 @@ class _Job:
     def format_command(self) -> str:
         nodes = ",".join(map(str, self.nodes))
         faults = common.format_faults(self.faults)
-        plan = "" if self.fault_ids is None else f" --plan {','.join(map(str, self.fault_ids)) or repr('')}"
+        plan = ""
+        if self.fault_ids is not None:
+            ids = ",".join(map(str, self.fault_ids))
+            plan = f" --plan {shlex.quote(ids)}"
         profile = " --profile membership" if self.membership_profile else ""
         return f"kv-sim check{profile} --nodes {nodes} --faults {faults} --from {self.seed} --seeds 1{plan}"
 
@@ -70,6 +74,15 @@ class _Failure:
     last_events: str
     summary: str
     slot: Slot | None
+
+    def json_fields(self) -> dict[str, object]:
+        return {
+            "seed": self.job.seed,
+            "invariant": self.invariant,
+            "detail": self.detail,
+            "last_events": self.last_events,
+            "replay": self.job.format_command(),
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +173,7 @@ def check(
     """
     if not nodes:
         raise click.BadParameter("give at least one cluster size", param_hint="--nodes")
+
     started_at = time.monotonic()
     first = _Job(first_seed, nodes, faults, plan, membership_profile=profile == "membership")
     reports, failure, cpu_s = _run_seeds(first, seeds, processes=min(jobs, seeds))
@@ -168,16 +182,11 @@ def check(
     ok = not failure and not gaps
     if failure and shrink:
         failure = _shrink(failure)
+
     if output == "json":
         fields = {"ok": ok, **asdict(coverage), "coverage_gaps": gaps}
         if failure:
-            fields["failure"] = {
-                "seed": failure.job.seed,
-                "invariant": failure.invariant,
-                "detail": failure.detail,
-                "last_events": failure.last_events,
-                "replay": failure.job.format_command(),
-            }
+            fields["failure"] = failure.json_fields()
         common.print_json(fields)
     elif failure:
         _print_failure(failure)
@@ -214,6 +223,7 @@ def _run_seeds(first: _Job, count: int, *, processes: int) -> tuple[list[Report]
 
 
 def _run_job(job: _Job) -> tuple[Report | _Failure, float]:
+    """Run one simulation. Return its report or failure, and the CPU seconds used."""
     started_at = time.process_time()
     try:
         result: Report | _Failure = Simulation(job.seed, job.draw_config()).run()
@@ -228,7 +238,8 @@ def _shrink(failure: _Failure) -> _Failure:
     """Return a violation of the same invariant with a minimal fault plan."""
     # Faults scheduled after the violation cannot have contributed to it.
     fault_ids = tuple(fault.id for fault in failure.job.draw_config().plan if fault.at <= failure.at)
-    failures = {fault_ids: replace(failure, job=replace(failure.job, fault_ids=fault_ids))}
+    job = replace(failure.job, fault_ids=fault_ids)
+    failures = {fault_ids: replace(failure, job=job)}
 
     def fails(plan: tuple[int, ...]) -> bool:
         result, _ = _run_job(replace(failure.job, fault_ids=plan))
@@ -252,7 +263,10 @@ def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool])
         size = math.ceil(len(current) / parts)
         chunks = [current[start : start + size] for start in range(0, len(current), size)]
         complements = [tuple(number for number in current if number not in chunk) for chunk in chunks]
-        smaller = next(filter(fails, chunks + complements if parts > 2 else chunks), None)
+        # With two parts, each chunk is the complement of the other.
+        candidates = chunks + complements if parts > 2 else chunks
+
+        smaller = next(filter(fails, candidates), None)
         if smaller is not None:
             parts = 2 if smaller in chunks else max(parts - 1, 2)
             current = smaller
@@ -295,17 +309,22 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
     faults = Table("fault", Column("fired", justify="right"))
     for name, count in coverage.faults.items():
         faults.add_row(name, f"{count:,}")
+
     invariants = Table("invariant", Column("checks", justify="right"), "description")
     for name, count in coverage.checks.items():
         invariants.add_row(name, "always" if name == _UNCOUNTED_INVARIANT else f"{count:,}", INVARIANTS[name])
+
     medians = Table("per seed", Column("median", justify="right"))
     for name, value in coverage.medians.items():
         medians.add_row(name, f"{value:,.3f}" if "seconds" in name else f"{value:,.0f}")
     common.make_console().print(faults, invariants, medians)
-    click.echo(f"Membership changes: {', '.join(f'{count:,} {kind}' for kind, count in coverage.changes.items())}.")
+
+    changes = ", ".join(f"{count:,} {kind}" for kind, count in coverage.changes.items())
+    click.echo(f"Membership changes: {changes}.")
+    events_per_cpu_s = coverage.events / cpu_s if cpu_s else 0
     click.echo(
         f"{coverage.seeds:,} seeds, {coverage.events:,} events in {wall_s:.1f} s: "
-        f"{coverage.seeds / wall_s:.2f} seeds/s, {coverage.events / cpu_s if cpu_s else 0:,.0f} events per CPU second"
+        f"{coverage.seeds / wall_s:.2f} seeds/s, {events_per_cpu_s:,.0f} events per CPU second"
     )
 
 
@@ -317,6 +336,7 @@ def _print_slot_history(job: _Job, slot: Slot) -> None:
     world.trace.subscribe(recording.record)
     with suppress(InvariantViolation):
         simulation.run()
+
     click.echo(f"What happened in slot {slot}:\n")
     click.secho(TRACE_COLUMN_HEADINGS, bold=True)
     for line in trace_slot(recording, slot):

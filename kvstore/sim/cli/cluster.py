@@ -65,7 +65,7 @@ class ScriptedCluster:
             self._open_session(node)
 
     def start_without_leader(self) -> None:
-        """Start the initial members, and leave heartbeats and roles out of the trace: one value needs neither."""
+        """Start the initial members, and leave heartbeats and roles out of the trace: basic Paxos has neither."""
         self._hides_leadership = True
         self._start_and_connect()
 
@@ -95,7 +95,12 @@ class ScriptedCluster:
     def wait_for_event(self, description: str, predicate: Callable[[Event], bool]) -> None:
         """Run the simulation until it emits an event that satisfies `predicate`."""
         matches: list[Event] = []
-        self.world.trace.subscribe(lambda event: matches.append(event) if predicate(event) else None)
+
+        def collect(event: Event) -> None:
+            if predicate(event):
+                matches.append(event)
+
+        self.world.trace.subscribe(collect)
         self.wait_for(description, lambda: bool(matches))
 
     def wait_until_stable(self, description: str, condition: Callable[[], bool] = lambda: True) -> None:
@@ -136,14 +141,18 @@ class ScriptedCluster:
         self, name: str, node: int, key: str, value: str, *, timeout_s: float = 6.0, fallbacks: Sequence[int] = ()
     ) -> Client:
         """Start a put from client `name` to `node`. After a definite failure, the client tries each of `fallbacks`."""
-        client = next((c for c in self.world.clients if c.name == name), None) or self.world.add_client(name)
+        put = Put(key.encode(), value.encode())
+        client = self._find_or_add_client(name)
         client.done = False
-        client.run(_put_with_failover(client, (node, *fallbacks), Put(key.encode(), value.encode()), timeout_s))
+        client.run(_put_with_failover(client, (node, *fallbacks), put, timeout_s))
         return client
 
     def propose(self, node: int, key: str, value: str) -> None:
         """Make `node`, which has completed phase 1, propose a put that belongs to no client and is never retried."""
-        self.world.add_client(f"node {node}").record_invocation(Put(key.encode(), value.encode()))  # for the checkers
+        # The checkers expect every put in the log to have been invoked by a client.
+        stand_in = self.world.add_client(f"node {node}")
+        stand_in.record_invocation(Put(key.encode(), value.encode()))
+
         entry = Entry(put=PutRequest(key=key.encode(), value=value.encode()))
         self.world.machines[node].run_on_replica(
             lambda replica, _now: replica.writes.submit_without_deduplication(entry)
@@ -152,13 +161,19 @@ class ScriptedCluster:
     def recover_slots(self, count: int, *, own_value: str) -> None:
         """Run until a new leader has decided the first `count` slots since `start_trace`.
 
-        A correct leader proposes in these slots by itself. One that has missed the votes in a slot believes it free,
-        and is given a put of `own_value` to propose, so that the trace shows the harm instead of a timeout.
+        A correct leader proposes in these slots by itself. A broken leader may miss the votes in a slot and leave the
+        slot free. It is then made to propose a put of `own_value`, so that the trace ends in a conflict, not a timeout.
         """
         self.wait_for("a new leader", lambda: self.world.leader() is not None)
         for slot in range(self._setup_slots, self._setup_slots + count):
             self._propose_if_free(Slot(slot), own_value)
         self.wait_until_stable("the new leader to decide the open slots", lambda: self.has_decided(slots=count))
+
+    def _find_or_add_client(self, name: str) -> Client:
+        for client in self.world.clients:
+            if client.name == name:
+                return client
+        return self.world.add_client(name)
 
     def _propose_if_free(self, slot: Slot, value: str) -> None:
         world = self.world
@@ -181,7 +196,8 @@ class ScriptedCluster:
     def _start_and_connect(self) -> None:
         self._in_setup = True
         self.world.start()
-        links = len(self.world.initial_members) * (len(self.world.initial_members) - 1)
+        members = len(self.world.initial_members)
+        links = members * (members - 1)
         self.wait_for("all nodes to connect", lambda: self.world.trace.counts["LinkUp"] == links)
 
     def _on_event(self, event: Event) -> None:
@@ -195,12 +211,13 @@ class ScriptedCluster:
 
     def _is_stable(self) -> bool:
         leader = self.world.leader()
-        machines = [m for m in self.world.machines.values() if m.state is ProcessState.RUNNING]
-        return (
-            leader is not None
-            and all(m.status().leader == self.world.machines[leader].acceptor_id for m in machines)
-            and self.world.caught_up(m.id for m in machines)
-        )
+        if leader is None:
+            return False
+
+        leader_id = self.world.machines[leader].acceptor_id
+        running = [machine for machine in self.world.machines.values() if machine.state is ProcessState.RUNNING]
+        all_follow_leader = all(machine.status().leader == leader_id for machine in running)
+        return all_follow_leader and self.world.caught_up(machine.id for machine in running)
 
     def _open_session(self, node: MachineId) -> None:
         """Submit and cancel a write, because a node opens its deduplication session before its first write."""

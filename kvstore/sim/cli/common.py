@@ -49,8 +49,11 @@ def faults_option(default: str) -> Callable[[Command], Command]:
 
 
 def _parse_faults(_context: click.Context, _parameter: click.Parameter, text: str) -> tuple[FaultKind, ...]:
-    if text in {"none", "all"}:
-        return tuple(FaultKind) if text == "all" else ()
+    if text == "none":
+        return ()
+    if text == "all":
+        return tuple(FaultKind)
+
     names = [name.strip() for name in text.split(",")]
     for name in names:
         if name not in FAULT_NAMES.values():
@@ -60,7 +63,11 @@ def _parse_faults(_context: click.Context, _parameter: click.Parameter, text: st
 
 def format_faults(faults: tuple[FaultKind, ...]) -> str:
     """Return the `--faults` value that selects `faults`."""
-    return "all" if faults == tuple(FaultKind) else ",".join(FAULT_NAMES[kind] for kind in faults) or "none"
+    if not faults:
+        return "none"
+    if faults == tuple(FaultKind):
+        return "all"
+    return ",".join(FAULT_NAMES[kind] for kind in faults)
 
 
 def make_console() -> Console:
@@ -71,7 +78,8 @@ def make_console() -> Console:
 
 def print_json(fields: dict[str, object]) -> None:
     """Print a result with the package version, since a seed only reproduces a run on the same version."""
-    click.echo(json.dumps({"version": metadata.version("paxos-kvstore"), **fields}, ensure_ascii=False, indent=2))
+    document = {"version": metadata.version("paxos-kvstore"), **fields}
+    click.echo(json.dumps(document, ensure_ascii=False, indent=2))
 
 
 def parallel_map(
@@ -90,7 +98,7 @@ def parallel_map(
         try:
             while futures:
                 result = futures.pop(0).result()
-                futures += [pool.submit(function, job) for job in islice(jobs, 1)]
+                futures += [pool.submit(function, job) for job in islice(jobs, 1)]  # the next job, if there is one
                 yield result
         finally:
             pool.shutdown(wait=False, cancel_futures=True)

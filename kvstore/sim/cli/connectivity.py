@@ -9,10 +9,11 @@ succeed. Election timeouts are randomized, and the maximum is twice the configur
 import itertools
 import statistics
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 from rich.table import Table
@@ -43,8 +44,9 @@ class Graph:
     @property
     def quorum_connected(self) -> tuple[int, ...]:
         """The nodes that have links in both directions to a majority."""
-        endpoints = [a for a, b in self.links if (b, a) in self.links]
-        return tuple(node for node in range(1, self.nodes + 1) if 1 + endpoints.count(node) > self.nodes // 2)
+        peer_counts = Counter(a for a, b in self.links if (b, a) in self.links)
+        peers_needed = self.nodes // 2  # a node counts towards its own majority
+        return tuple(node for node in range(1, self.nodes + 1) if peer_counts[node] >= peers_needed)
 
 
 def parse_graph(text: str) -> Graph:
@@ -57,14 +59,18 @@ def parse_graph(text: str) -> Graph:
     nodes = int(size)
     if not 1 <= nodes <= common.NODES_MAX:
         raise ValueError(f"cluster size {nodes} must be from 1 to {common.NODES_MAX}")
+
     links = set()
     for part in filter(None, parts.split(",")):
         sender, separator, receiver = part.partition("-" if "-" in part else ">")
         a = int(sender)
         b = int(receiver)
-        if a == b or not (1 <= a <= nodes and 1 <= b <= nodes):
+        both_exist = 1 <= a <= nodes and 1 <= b <= nodes
+        if a == b or not both_exist:
             raise ValueError(f"link {part!r} must join two different nodes from 1 to {nodes}")
-        links |= {(a, b), (b, a)} if separator == "-" else {(a, b)}
+        links.add((a, b))
+        if separator == "-":
+            links.add((b, a))
     return Graph(nodes, tuple(sorted(links)))
 
 
@@ -88,17 +94,24 @@ def generate_graphs() -> Iterator[Graph]:
     one_way = [f"{a}>{b}" for a, b in itertools.permutations(range(1, 4), 2)]
     for nodes, links in ((5, two_way), (3, one_way)):
         for mask in itertools.product((False, True), repeat=len(links)):
-            yield parse_graph(f"{nodes}:{','.join(itertools.compress(links, mask))}")
+            working_links = ",".join(itertools.compress(links, mask))
+            yield parse_graph(f"{nodes}:{working_links}")
 
 
 def drop_isomorphic(graphs: Iterable[Graph]) -> list[Graph]:
     """Keep one graph from each class whose members differ only in the numbering of the followers."""
     classes: dict[object, Graph] = {}
     for graph in graphs:
-        numberings = ((_LEADER, *followers) for followers in itertools.permutations(range(2, graph.nodes + 1)))
-        canonical_links = min(sorted((ids[a - 1], ids[b - 1]) for a, b in graph.links) for ids in numberings)
+        follower_orders = itertools.permutations(range(2, graph.nodes + 1))
+        canonical_links = min(_renumber_links(graph, followers) for followers in follower_orders)
         classes.setdefault((graph.nodes, *canonical_links), graph)
     return list(classes.values())
+
+
+def _renumber_links(graph: Graph, followers: tuple[int, ...]) -> list[tuple[int, int]]:
+    """Return the sorted links after giving nodes 2, 3 and so on the numbers in `followers`."""
+    new_ids = dict(enumerate((_LEADER, *followers), start=1))
+    return sorted((new_ids[a], new_ids[b]) for a, b in graph.links)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,10 +143,13 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
         if graph.lagging_nodes:
             _write_while_isolated(cluster, graph.lagging_nodes)
         setup_elections = len(cluster.recording.leader_ballots)
+
         world.heal()
         world.connect_only(graph.links)
         partitioned_at = world.scheduler.now
-        if _try_write(world, "client", quorum_nodes or world.machine_ids):
+
+        has_written = _try_write(world, "client", quorum_nodes or world.machine_ids)
+        if has_written:
             time_to_first_write_s = world.scheduler.now - partitioned_at
             if not quorum_nodes:
                 error = "a write succeeded although no node is quorum-connected"
@@ -146,9 +162,9 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
         world.check_histories()  # checks that what the clients observed is linearizable
     except InvariantViolation as violation:
         error = str(violation)
-    return GraphResult(
-        graph, time_to_first_write_s, timeout_s, len(cluster.recording.leader_ballots) - setup_elections, error
-    )
+
+    leader_changes = len(cluster.recording.leader_ballots) - setup_elections
+    return GraphResult(graph, time_to_first_write_s, timeout_s, leader_changes, error)
 
 
 def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, ...]) -> None:
@@ -172,8 +188,10 @@ def _try_write(world: World, client_prefix: str, nodes: Iterable[int]) -> bool:
 
 
 def _parse_graph_option(_context: click.Context, _parameter: click.Parameter, text: str | None) -> Graph | None:
+    if text is None:
+        return None
     try:
-        return None if text is None else NAMED_GRAPHS.get(text) or parse_graph(text)
+        return NAMED_GRAPHS.get(text) or parse_graph(text)
     except ValueError as error:
         raise click.BadParameter(f"{error}; use {', '.join(NAMED_GRAPHS)} or a graph like 5:1-2,2-3,4>5") from error
 
@@ -208,12 +226,15 @@ def connectivity(context: click.Context, *, graph: Graph | None, reduced: bool, 
         graphs = [graph]
         jobs = 1
     else:
-        graphs = [*NAMED_GRAPHS.values(), *(drop_isomorphic(generate_graphs()) if reduced else generate_graphs())]
+        generated = drop_isomorphic(generate_graphs()) if reduced else generate_graphs()
+        graphs = [*NAMED_GRAPHS.values(), *generated]
+
     results: list[GraphResult] = []
     for result in common.parallel_map(partial(check_graph, seed=seed), iter(graphs), processes=jobs):
         results.append(result)
         if result.error:
             break
+
     _print_table(results)
     last = results[-1]
     verdict = click.style("failed", fg="red") if last.error else click.style("all passed", fg="green")
@@ -224,27 +245,42 @@ def connectivity(context: click.Context, *, graph: Graph | None, reduced: bool, 
         context.exit(common.EXIT_FAILURE)
 
 
+class _RowKey(NamedTuple):
+    """The properties shared by the graphs in one row of the table. Named graphs sort first."""
+
+    is_unnamed: bool
+    name: str
+    quorum_nodes: int
+
+
+def _row_key(graph: Graph) -> _RowKey:
+    is_directed = any((b, a) not in graph.links for a, b in graph.links)
+    kind = "directed" if is_directed else "undirected"
+    name = f"{graph.name or kind}, {graph.nodes} nodes"
+    return _RowKey(is_unnamed=not graph.name, name=name, quorum_nodes=len(graph.quorum_connected))
+
+
 def _print_table(results: list[GraphResult]) -> None:
-    # Each group is one row. Its key is (is unnamed, label, quorum-connected node count), so named graphs sort first.
-    groups: dict[tuple[bool, str, int], list[GraphResult]] = {}
+    groups: dict[_RowKey, list[GraphResult]] = {}
     for result in results:
-        graph = result.graph
-        name = f"{graph.name or ('directed' if '>' in str(graph) else 'undirected')}, {graph.nodes} nodes"
-        groups.setdefault((not graph.name, name, len(graph.quorum_connected)), []).append(result)
+        groups.setdefault(_row_key(result.graph), []).append(result)
+
     columns = ("graph", "quorum-connected nodes", "graphs", "writable", "median wait", "max wait", "max elections")
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
-    for (_, name, quorum_nodes), group in sorted(groups.items()):
+    for row, group in sorted(groups.items()):
         # The recovery timeout is four maximum election timeouts.
         waits = [
-            4 * r.time_to_first_write_s / r.recovery_timeout_s for r in group if r.time_to_first_write_s is not None
+            4 * result.time_to_first_write_s / result.recovery_timeout_s
+            for result in group
+            if result.time_to_first_write_s is not None
         ]
         table.add_row(
-            name,
-            str(quorum_nodes),
+            row.name,
+            str(row.quorum_nodes),
             f"{len(group):,}",
             f"{len(waits):,}",
             f"{statistics.median(waits):.2f}" if waits else "–",
             f"{max(waits):.2f}" if waits else "–",
-            str(max(r.leader_changes for r in group)),
+            str(max(result.leader_changes for result in group)),
         )
     common.make_console().print(table)

@@ -17,7 +17,8 @@ class _DefaultRunGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         group_options = {option for parameter in self.get_params(ctx) for option in parameter.opts}
-        if not args or (args[0].startswith("-") and args[0] not in group_options):
+        starts_with_run_option = bool(args) and args[0].startswith("-") and args[0] not in group_options
+        if not args or starts_with_run_option:
             args = ["run", *args]
         return super().parse_args(ctx, args)
 

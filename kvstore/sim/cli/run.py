@@ -12,7 +12,7 @@ from rich.table import Table
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
-from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
+from kvstore.sim.cli.scenarios import SCENARIOS, Scenario, WriteRounds
 from kvstore.sim.diagrams.svg import render_svg
 from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS
 from kvstore.sim.event_text import label
@@ -76,6 +76,7 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
     except InvariantViolation as error:
         violation = error
     cluster.trace.flush(final=True)  # the trace delays each message's line in order to add the message's effects
+
     return RunResult(
         seed=cluster.seed,
         trace=tuple(cluster.trace.lines),
@@ -99,9 +100,8 @@ def _log_rows(cluster: ScriptedCluster) -> Iterator[LogRow]:
     checker = cluster.world.consensus_checker
     for slot, value in sorted(checker.chosen.items()):
         # A node gets a new acceptor id when its disk is replaced, so show the number of its simulated machine instead.
-        decided_by = {
-            checker.acceptor_log_checker.machine_of(acceptor) for acceptor, log in checker.logs.items() if slot in log
-        }
+        acceptors = [acceptor for acceptor, log in checker.logs.items() if slot in log]
+        decided_by = {checker.acceptor_log_checker.machine_of(acceptor) for acceptor in acceptors}
         ballot = cluster.recording.chosen_ballots.get(slot, "")
         yield LogRow(slot, str(ballot), label(value), tuple(sorted(decided_by)))
 
@@ -164,27 +164,24 @@ def run(
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
     if diagram is not None:
         _check_diagram_path(diagram)
-    config = config_for_readable_traces(nodes)
+
     if scenario is not None:
-        for name in ("nodes", "rounds", "proposers", "faults"):
-            if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
-                raise click.UsageError(f"--{name} cannot be combined with --scenario")
-        config = SCENARIOS[scenario].config
-        script = SCENARIOS[scenario].script
-        default_seed = SCENARIOS[scenario].seed
+        _reject_options_of_rounds(context)
+        selected = SCENARIOS[scenario]
         options = f"--scenario {scenario}"
     else:
         script = WriteRounds(rounds=rounds, proposers=proposers, faults=faults)
-        default_seed = 1
+        selected = Scenario(script, config=config_for_readable_traces(nodes))
         options = f"--nodes {nodes} --rounds {rounds} --proposers {proposers} --faults {common.format_faults(faults)}"
-    seed = default_seed if seed is None else seed
+    if seed is None:
+        seed = selected.seed
     command = f"kv-sim run {options} --seed {seed}"
 
     echo = not quiet and output == "text"
     if echo:
         click.secho(TRACE_COLUMN_HEADINGS, bold=True)
-    cluster = ScriptedCluster(seed, config, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
-    result = run_script(cluster, script)
+    cluster = ScriptedCluster(seed, selected.config, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
+    result = run_script(cluster, selected.script)
     if echo:
         click.echo()
 
@@ -193,6 +190,12 @@ def run(
     _print_result(result, command, output=output, quiet=quiet)
     if not result.ok:
         context.exit(common.EXIT_FAILURE)
+
+
+def _reject_options_of_rounds(context: click.Context) -> None:
+    for name in ("nodes", "rounds", "proposers", "faults"):
+        if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--{name} cannot be combined with --scenario")
 
 
 def _check_diagram_path(diagram: Path) -> None:
@@ -218,6 +221,7 @@ def _print_summary(result: RunResult) -> None:
     table = Table("slot", "value", "chosen in ballot", "decided by nodes", title="Decided log", title_justify="left")
     for row in result.log:
         table.add_row(str(row.slot), escape(row.value), row.ballot, " ".join(map(str, row.decided_by)))
+
     console = common.make_console()
     console.print(table)
     console.print(f"\n[bold green]Verdict:[/] {escape(result.verdict)}")

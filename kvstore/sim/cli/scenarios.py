@@ -15,7 +15,7 @@ from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
-from kvstore.sim.events import LogWritePersisted, MessageDropped, PhaseBegan
+from kvstore.sim.events import Event, LogWritePersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.world import WorldConfig
@@ -53,24 +53,31 @@ class WriteRounds:
         nemesis = Nemesis(world, self._draw_faults(cluster, rng))
         world.start()
         nemesis.start()
+
         for round_number in range(1, self.rounds + 1):
             if not self.faults:
                 cluster.wait_until_stable("a stable leader")
             self._run_round(cluster, round_number, rng)
             if self.faults:
-                world.run_for(max(0.0, round_number * world.config.election_timeout_s - world.scheduler.now))
+                round_ends_at = round_number * world.config.election_timeout_s
+                world.run_for(max(0.0, round_ends_at - world.scheduler.now))
+
         if self.faults:
-            # Mark in the trace where the fault-free part of the run begins, in which the cluster must make progress.
-            world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
-            cluster.recording.add_note("All faults end. The cluster must now recover.")
-            with world.errors_as_invariant_violations():
-                nemesis.stop()
-            cluster.wait_for(
-                "membership changes to finish",
-                lambda: not world.unfinished_membership_changes(),
-                timeout_s=3 * world.config.recovery_timeout_s,
-            )
+            self._end_faults(cluster, nemesis)
         cluster.wait_until_stable("all nodes to catch up")
+
+    def _end_faults(self, cluster: ScriptedCluster, nemesis: Nemesis) -> None:
+        """Begin the fault-free part of the run, in which the cluster must make progress."""
+        world = cluster.world
+        world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
+        cluster.recording.add_note("All faults end. The cluster must now recover.")
+        with world.errors_as_invariant_violations():
+            nemesis.stop()
+        cluster.wait_for(
+            "membership changes to finish",
+            lambda: not world.unfinished_membership_changes(),
+            timeout_s=3 * world.config.recovery_timeout_s,
+        )
 
     def _run_round(self, cluster: ScriptedCluster, round_number: int, rng: Random) -> None:
         world = cluster.world
@@ -97,7 +104,9 @@ class WriteRounds:
         plan = draw_plan(
             rng, nodes=tuple(cluster.world.machine_ids), kinds=self.faults, end_s=end_s, election_timeout_s=timeout_s
         )
-        count = min(max(1, self.rounds * 2 // 3), len(plan))
+
+        wanted = max(1, self.rounds * 2 // 3)
+        count = min(wanted, len(plan))
         indexes = sorted(rng.sample(range(len(plan)), count))
         return tuple(replace(plan[index], id=fault_id) for fault_id, index in enumerate(indexes, 1))
 
@@ -110,20 +119,26 @@ def _run_single_value(cluster: ScriptedCluster) -> None:
         cluster.campaign(node)
         cluster.wait_for(f"a quorum to promise node {node}", lambda: cluster.role(node) is Role.LEADER)
 
-    # The tutorial's exercises break value selection. Here every wrong proposal goes on to be chosen, which shows why.
+    # The tutorial's exercises break value selection. Without this check, the run continues past the wrong proposal,
+    # so that the student sees a second value being chosen.
     cluster.world.consensus_checker.checks_value_selection = False
     cluster.start_without_leader()
+
     cluster.start_trace("Node 1 wants x=red and node 3 wants x=blue. They can reach only node 2.")
     cluster.partition("nodes 1 and 3 cannot reach each other", [(1, 3), (3, 1)])
+
     prepare(1, "Node 1 runs phase 1. No value is reported, so it may propose its own.")
     prepare(3, "Node 3 runs phase 1 with a higher ballot, and may propose its own value too.")
+
     cluster.recording.add_note("Node 1 runs phase 2, but node 2 has promised a higher ballot.")
     cluster.propose(1, "x", "red")
     cluster.wait_for("node 1 to be rejected", lambda: cluster.role(1) is Role.FOLLOWER)
+
     cluster.recording.add_note("Node 3 runs phase 2. Its value is chosen, and it crashes before it finds out.")
     cluster.propose(3, "x", "blue")
     cluster.wait_for("a value to be chosen", lambda: bool(cluster.recording.chosen_ballots))
     cluster.world.crash(3)
+
     prepare(1, "Node 1 tries again. It still wants red, but must propose the value that phase 1 reports.")
     cluster.recover_slots(1, own_value="red")
 
@@ -134,9 +149,11 @@ def _run_clean(cluster: ScriptedCluster) -> None:
     cluster.wait_until_stable("a leader")
     leader = cluster.world.leader()
     assert leader is not None
+
     cluster.recording.add_note("Phase 1 is complete. A client writes to the leader.")
     cluster.put("alice", leader, "x", "1")
     cluster.wait_until_stable("the first write", cluster.clients_done)
+
     cluster.recording.add_note("Each further write needs only phase 2.")
     cluster.put("alice", leader, "x", "2")
     cluster.wait_until_stable("the second write", cluster.clients_done)
@@ -153,10 +170,12 @@ def _run_duel(cluster: ScriptedCluster) -> None:
         _wait_for_record(cluster, PromiseRecord, nodes=(1,), proposer=node)
 
     cluster.start_with_leader(1)
+
     cluster.start_trace("Nodes 2 and 3 each receive a write and are forced to campaign without a pre-vote.")
     preempt(2, "alice")
     preempt(3, "bob")
     preempt(2)
+
     cluster.recording.add_note("The forced campaigns end. A preempted node now backs off for a random time.")
     cluster.wait_until_stable("both writes", cluster.clients_done)
 
@@ -164,10 +183,12 @@ def _run_duel(cluster: ScriptedCluster) -> None:
 def _run_leader_crash(cluster: ScriptedCluster) -> None:
     """Show a new leader completing a write that the crashed leader left undecided."""
     cluster.start_with_leader(1)
+
     cluster.start_trace("Node 1 is the leader. It will crash in the middle of phase 2.")
     cluster.put("alice", 1, "x", "1")
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
+
     cluster.recording.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
     cluster.recover_slots(1, own_value="new")
     _restart_and_catch_up(cluster, 1)
@@ -177,15 +198,18 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     """Show phase 1 finding two values for one slot and adopting the one with the higher ballot."""
     world = cluster.world
     cluster.start_with_leader(1)
+
     cluster.start_trace("Node 1 accepts alice's value, but its Accept messages are lost and it crashes.")
     cluster.partition("node 1 cannot send to nodes 2 and 3", [(1, 2), (1, 3)])
     cluster.put("alice", 1, "x", "alice")
     _wait_for_record(cluster, AcceptRecord, nodes=(1,), proposer=1)
     world.crash(1)
     cluster.heal()
+
     cluster.recording.add_note("Node 2 becomes leader with node 3's promise. Neither has seen alice's value.")
     cluster.campaign(2)
     cluster.wait_until_stable("node 2 to become leader", lambda: cluster.role(2) is Role.LEADER)
+
     cluster.recording.add_note("Only node 2 accepts bob's value for the same slot. Then nodes 2 and 3 crash.")
     cluster.partition("node 2 cannot send to node 3", [(2, 3)])
     cluster.put("bob", 2, "x", "bob")
@@ -193,6 +217,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     world.crash(2)
     world.crash(3)
     cluster.heal()
+
     cluster.recording.add_note("Nodes 1 and 2 restart. Node 1 campaigns, and phase 1 finds both values.")
     world.restart(1)
     world.restart(2)
@@ -205,16 +230,19 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
 def _run_gap(cluster: ScriptedCluster) -> None:
     """Show a new leader filling an empty slot with a no-op."""
     cluster.start_with_leader(1)
+
     cluster.start_trace("Node 1 proposes in two slots. The Accept messages for the first are lost.")
     cluster.partition("node 1 cannot send to nodes 2 and 3", [(1, 2), (1, 3)])
     cluster.put("alice", 1, "x", "1")
-    cluster.wait_for_event("a lost Accept", lambda e: isinstance(e, MessageDropped) and isinstance(e.message, Accept))
+    cluster.wait_for_event("a lost Accept", _is_lost_accept)
     cluster.wait_for("a second lost Accept", lambda: cluster.recording.drop_counts.total() >= 2)
     cluster.heal()
+
     cluster.recording.add_note("The partition heals before the second write.")
     cluster.put("bob", 1, "y", "2")
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
+
     cluster.recording.add_note("Only the second slot reached a follower, so the log has a gap.")
     cluster.recover_slots(2, own_value="new")
     _restart_and_catch_up(cluster, 1)
@@ -223,15 +251,18 @@ def _run_gap(cluster: ScriptedCluster) -> None:
 def _run_partition(cluster: ScriptedCluster) -> None:
     """Show that only the majority side of a partition can decide."""
     cluster.start_with_leader(1)
+
     cluster.start_trace("Node 1, the leader, is isolated and receives a write before it notices.")
     cluster.partition("node 1 is isolated", [(1, 2), (1, 3), (2, 1), (3, 1)])
     cluster.put("alice", 1, "x", "minority")
     cluster.wait_for("the majority to elect a leader", lambda: Role.LEADER in (cluster.role(2), cluster.role(3)))
     leader = 2 if cluster.role(2) is Role.LEADER else 3
+
     cluster.recording.add_note(f"Nodes 2 and 3 form a quorum, so node {leader} can serve bob's write.")
     bob = cluster.put("bob", leader, "x", "majority")
     cluster.wait_for("bob's write", lambda: bob.done)
     cluster.wait_for("node 1 to step down", lambda: cluster.role(1) is not Role.LEADER)
+
     cluster.recording.add_note("The partition heals. Node 1 catches up and retries alice's write.")
     cluster.heal()
     cluster.wait_until_stable("alice's write", cluster.clients_done)
@@ -241,16 +272,20 @@ def _run_reconfiguration(cluster: ScriptedCluster) -> None:
     """Show a node joining and the leader removing itself."""
     world = cluster.world
     cluster.start_with_leader(1)
+
     cluster.start_trace("Node 4 starts with an empty disk and asks to join.")
     world.join(4)
     cluster.wait_for("node 4 to be admitted", lambda: cluster.role(4) is not None)
+
     cluster.recording.add_note("Node 4 is a learner. The leader promotes it once it has caught up.")
     cluster.wait_until_stable("node 4 to be promoted", lambda: not world.unfinished_membership_changes())
+
     cluster.recording.add_note("A quorum is now three of four. Node 1, the leader, is asked to remove itself.")
     world.change_membership(1, RemoveMember(NodeId(1)))
     cluster.wait_until_stable(
         "node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_membership_changes()
     )
+
     cluster.recording.add_note("Nodes 2, 3 and 4 continue without it.")
     cluster.put("alice", 4, "x", "1")
     cluster.wait_until_stable("the write", cluster.clients_done)
@@ -260,17 +295,19 @@ def _wait_for_record(
     cluster: ScriptedCluster, kind: type[PromiseRecord | AcceptRecord], *, nodes: tuple[int, ...], proposer: int
 ) -> None:
     """Run until one of `nodes` persists a promise or acceptance for a ballot of `proposer`."""
-    # Every proposer is also an acceptor, and puts its own acceptor id into its ballots.
-    cluster.wait_for_event(
-        f"one of the nodes {nodes} to persist a {kind.__name__}",
-        lambda event: (
-            isinstance(event, LogWritePersisted)
-            and event.node in nodes
-            and any(
-                isinstance(record, kind) and record.ballot.acceptor_id == proposer for record in event.write.records
-            )
-        ),
-    )
+
+    def persists_record(event: Event) -> bool:
+        if not isinstance(event, LogWritePersisted) or event.node not in nodes:
+            return False
+        ballots = [record.ballot for record in event.write.records if isinstance(record, kind)]
+        # Every proposer is also an acceptor, and puts its own acceptor id into its ballots.
+        return any(ballot.acceptor_id == proposer for ballot in ballots)
+
+    cluster.wait_for_event(f"one of the nodes {nodes} to persist a {kind.__name__}", persists_record)
+
+
+def _is_lost_accept(event: Event) -> bool:
+    return isinstance(event, MessageDropped) and isinstance(event.message, Accept)
 
 
 def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:

@@ -54,6 +54,11 @@ class Label:
         """The height of all lines."""
         return LINE_PX * len(self.lines)
 
+    @property
+    def bottom(self) -> float:
+        """The position of the box's lower edge."""
+        return self.top + self.height
+
 
 @dataclass(slots=True)
 class Placement:
@@ -90,11 +95,16 @@ class Layout:
         self.participants = [*recording.clients, *recording.nodes]
         self.placements: list[Placement] = []
         self.compressed_idle_periods: list[tuple[float, float]] = []
+        # The time scale: the simulated time `_times[i]` is drawn at `_ys[i]`.
         self._times: list[float] = []
         self._ys: list[float] = []
+        # For each column, the position at which its next label may start. Column i is to the right of lifeline i.
+        self._free_ys = [float(TOP_PX)] * len(self.participants)
         self.width = self.x(self.participants[-1]) + NODE_COLUMN_PX
+
         self._place_items()
-        self.height = max([TOP_PX, *self._ys, *(p.label.top + p.label.height for p in self.placements)]) + _BOTTOM_PX
+        label_bottoms = [placement.label.bottom for placement in self.placements]
+        self.height = max([TOP_PX, *self._ys, *label_bottoms]) + _BOTTOM_PX
 
     def x(self, participant: Participant) -> float:
         """Return the horizontal position of a lifeline. Clients are spaced more closely than nodes."""
@@ -115,69 +125,100 @@ class Layout:
         fraction = (time - self._times[before]) / (self._times[after] - self._times[before])
         return self._ys[before] + fraction * (self._ys[after] - self._ys[before])
 
-    def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:
-        """Return a point's label and the columns that it occupies. Column i is to the right of lifeline i."""
-        index = self.participants.index
-        count = 1
-        is_right_aligned = False
-        match item := point.item:
-            case FaultSpan():
-                text = f"{item.kind} ends" if point.is_end else f"{item.kind}: {item.text}"
-                first = 0
-                count = len(self.participants)
-            case Mark(kind=MarkKind.NOTE):
-                text = item.text
-                first = 0
-                count = len(self.participants)
-            case Mark():
-                text = item.text
-                first = index(item.node)
-            case Arrow():  # next to the receiver, or to the sender if the message was dropped
-                text = (
-                    f"{item.text}, to\N{NO-BREAK SPACE}node\N{NO-BREAK SPACE}{item.to}"
-                    if item.drop_reason
-                    else item.text
-                )
-                near, far = (item.sender, item.to) if item.drop_reason else (item.to, item.sender)
-                is_right_aligned = index(far) < index(near)
-                first = index(near) - is_right_aligned
-        edges = [*map(self.x, self.participants), self.width]
-        left = edges[first] + _MARGIN_PX
-        right = edges[first + count] - _MARGIN_PX
-        label = Label(wrap(text, int((right - left) / CHAR_PX), break_on_hyphens=False), left)
-        if is_right_aligned:
-            label.left = right - label.width
-        return label, range(first, first + count)
-
     def _place_items(self) -> None:
+        """Place the points from top to bottom. `y` only grows, so later events are never drawn higher."""
         y = float(TOP_PX)
-        free_ys = dict.fromkeys(range(len(self.participants)), y)  # by column: where the next label may start
-        send_ys: dict[int, float] = {}
+        send_ys: dict[int, float] = {}  # by the `id` of an arrow
         for point in self.recording.points:
-            at = point.at
             item = point.item
             if isinstance(item, Arrow) and item.is_idle_heartbeat:
                 continue
-            elapsed_s = at - self._times[-1] if self._times else 0.0
-            if elapsed_s * _PX_PER_S > 3 * _IDLE_MAX_PX:
-                self.compressed_idle_periods.append((y + _IDLE_MAX_PX / 2, elapsed_s))
-            y += min(elapsed_s * _PX_PER_S, _IDLE_MAX_PX)
+
+            y = self._advance_time(point.at, y)
             if isinstance(item, Arrow) and not point.is_end:
-                crossed = range(*sorted(map(self.participants.index, (item.sender, item.to))))
-                y = send_ys[id(item)] = max([y, *(free_ys[column] for column in crossed)])
+                y = self._find_arrow_start(item, y)
+                send_ys[id(item)] = y
             else:
-                label, columns = self._make_label(point)
-                # Arrows descend, so a label below the tip never hides its own arrow. Other labels are centered.
-                offset = 5 if isinstance(item, Arrow) else -LINE_PX / 2
-                y = max(y, max(free_ys[column] for column in columns) + LINE_PX / 2)
-                label.top = y + offset
-                free_ys |= dict.fromkeys(columns, label.top + label.height + _GAP_PX)
-                self.placements.append(Placement(point, label, y, from_y=send_ys.get(id(item), y)))
-            if not self._times or self._times[-1] != at:
-                self._times.append(at)
-                self._ys.append(y)
-            elif isinstance(item, Mark) and item.kind in _TRANSITIONS:
-                self._ys[-1] = y  # so that a `StateSpan` is drawn from the mark that starts it
+                label, y = self._place_label(point, y)
+                from_y = send_ys.get(id(item), y)
+                self.placements.append(Placement(point, label, y, from_y))
+            self._extend_time_scale(point, y)
+
+    def _advance_time(self, at: float, y: float) -> float:
+        """Return `y` moved down for the time since the previous point, compressing a long idle period."""
+        elapsed_s = at - self._times[-1] if self._times else 0.0
+        elapsed_px = elapsed_s * _PX_PER_S
+        if elapsed_px > 3 * _IDLE_MAX_PX:
+            self.compressed_idle_periods.append((y + _IDLE_MAX_PX / 2, elapsed_s))
+        return y + min(elapsed_px, _IDLE_MAX_PX)
+
+    def _find_arrow_start(self, arrow: Arrow, y: float) -> float:
+        """Return the first position from `y` on that is below the labels in all columns that `arrow` crosses."""
+        sender = self.participants.index(arrow.sender)
+        receiver = self.participants.index(arrow.to)
+        left, right = sorted((sender, receiver))
+        return max([y, *self._free_ys[left:right]])
+
+    def _place_label(self, point: TimelinePoint, y: float) -> tuple[Label, float]:
+        """Reserve room for a point's label at `y` or below. Return the label and the point's position."""
+        label, columns = self._make_label(point)
+        free_y = max(self._free_ys[column] for column in columns)
+        y = max(y, free_y + LINE_PX / 2)
+
+        # Arrows descend, so a label below the tip never hides its own arrow. Other labels are centered.
+        offset = 5 if isinstance(point.item, Arrow) else -LINE_PX / 2
+        label.top = y + offset
+        for column in columns:
+            self._free_ys[column] = label.bottom + _GAP_PX
+        return label, y
+
+    def _extend_time_scale(self, point: TimelinePoint, y: float) -> None:
+        if not self._times or self._times[-1] != point.at:
+            self._times.append(point.at)
+            self._ys.append(y)
+        elif isinstance(point.item, Mark) and point.item.kind in _TRANSITIONS:
+            self._ys[-1] = y  # so that a `StateSpan` is drawn from the mark that starts it
+
+    def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:
+        """Return a point's label and the columns that it occupies."""
+        index = self.participants.index
+        item = point.item
+        is_right_aligned = False
+        match item:
+            case FaultSpan() | Mark(kind=MarkKind.NOTE):
+                columns = range(len(self.participants))
+            case Mark():
+                column = index(item.node)
+                columns = range(column, column + 1)
+            case Arrow():  # next to the receiver, or to the sender if the message was dropped
+                near, far = (item.sender, item.to) if item.drop_reason else (item.to, item.sender)
+                is_right_aligned = index(far) < index(near)
+                column = index(near) - 1 if is_right_aligned else index(near)
+                columns = range(column, column + 1)
+
+        edges = [*map(self.x, self.participants), self.width]
+        left = edges[columns.start] + _MARGIN_PX
+        right = edges[columns.stop] - _MARGIN_PX
+        chars_per_line = int((right - left) / CHAR_PX)
+        lines = wrap(_label_text(point), chars_per_line, break_on_hyphens=False)
+
+        label = Label(lines, left)
+        if is_right_aligned:
+            label.left = right - label.width
+        return label, columns
+
+
+def _label_text(point: TimelinePoint) -> str:
+    item = point.item
+    match item:
+        case FaultSpan() if point.is_end:
+            return f"{item.kind} ends"
+        case FaultSpan():
+            return f"{item.kind}: {item.text}"
+        case Arrow() if item.drop_reason:
+            return f"{item.text}, to\N{NO-BREAK SPACE}node\N{NO-BREAK SPACE}{item.to}"
+        case _:
+            return item.text
 
 
 def find_state_spans(recording: Recording) -> list[StateSpan]:
@@ -187,10 +228,12 @@ def find_state_spans(recording: Recording) -> list[StateSpan]:
     for mark in (*recording.initial_roles, *recording.marks):
         new_state, ended_states = _TRANSITIONS.get(mark.kind, ("", ()))
         for state in ended_states:
-            if span := open_spans.pop((mark.node, state), None):
+            span = open_spans.pop((mark.node, state), None)
+            if span is not None:
                 span.until = mark.at
         if new_state:
             since = max(mark.at, recording.started_at)
-            spans.append(StateSpan(mark.node, new_state, str(mark.ballot or ""), since, recording.now))
-            open_spans[mark.node, new_state] = spans[-1]
+            span = StateSpan(mark.node, new_state, str(mark.ballot or ""), since, recording.now)
+            spans.append(span)
+            open_spans[mark.node, new_state] = span
     return spans

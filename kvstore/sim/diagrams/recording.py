@@ -162,7 +162,8 @@ class Recording:
     """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
 
     Attributes:
-        timeline: Delivered or dropped arrows, faults, and marks that no message caused, with their times, in order.
+        timeline: The (time, item) of each line of the text trace, in order. The items are delivered or dropped arrows,
+            faults, and marks that are not shown as the effect of a message.
         points: Every mark, and the starts and ends of arrows and faults, in the order in which they are drawn.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
         sent_counts: Number of messages sent, by type.
@@ -197,7 +198,7 @@ class Recording:
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
         self.now = event.at
-        # Each of these ignores the events of the others.
+        # Each method handles its own types of event, and ignores the rest.
         self._record_network(event)
         self._record_storage(event)
         self._record_faults(event)
@@ -254,9 +255,10 @@ class Recording:
     def _record_faults(self, event: Event) -> None:
         match event:
             case events.FaultBegan():
-                self.faults.append(FaultSpan(event.fault_id, event.kind, event.text, event.at))
-                self.timeline.append((self.now, self.faults[-1]))
-                self._add_point(self.faults[-1])
+                span = FaultSpan(event.fault_id, event.kind, event.text, event.at)
+                self.faults.append(span)
+                self.timeline.append((self.now, span))
+                self._add_point(span)
             case events.FaultEnded():
                 for span in self.faults:
                     if span.fault_id == event.fault_id and span.until is None:
@@ -349,7 +351,7 @@ class Recording:
             case AcceptRecord(slot, ballot, value):
                 self._record_accept(node, slot, ballot, value)
             case LearnRecord(slot):
-                cause = self._find_cause(node, lambda m: isinstance(m, Decided) and slot in (e.slot for e in m.entries))
+                cause = self._find_cause(node, lambda message: _carries_decided_value(message, slot))
                 self._add_mark(node, MarkKind.COPIED_FROM_PEER, f"learns slot {slot}", cause)
 
     def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot, value: Value) -> None:
@@ -386,10 +388,8 @@ class Recording:
                     return accepted_start <= last < accepted_end
                 case Accept() | Heartbeat():
                     return message.decided_end >= end
-                case Decided(entries):
-                    return any(entry.slot == last for entry in entries)
                 case _:
-                    return False
+                    return _carries_decided_value(message, last)
 
         cause = self._find_cause(node, reveals_decision)
         self._add_mark(node, MarkKind.APPLIED, f"applies {format_slots(start, end)}", cause)
@@ -415,12 +415,19 @@ class Recording:
                 kind = MarkKind.FOLLOWER
                 text = f"follows node {event.leader}"
                 triggers = (Heartbeat, Accept)
-        cause = self._find_cause(event.node, lambda m: isinstance(m, triggers))
+
+        cause = self._find_cause(event.node, lambda message: isinstance(message, triggers))
         self._add_mark(event.node, kind, text, cause, ballot=ballot)
-        # A node reports its new role only after it has sent the first messages in that role. Draw the role first.
+        self._move_role_before_messages(event.node)
+
+    def _move_role_before_messages(self, node: MachineId) -> None:
+        """Move the last point, a role change, ahead of the messages that `node` sent at the same time.
+
+        A node reports its new role only after it has sent the first messages in that role.
+        """
         for index in reversed(range(len(self.points) - 1)):
             sent, role = self.points[index : index + 2]
-            is_own_message = isinstance(sent.item, Arrow) and sent.item.sender == str(event.node)
+            is_own_message = isinstance(sent.item, Arrow) and sent.item.sender == str(node)
             if sent.at != self.now or not is_own_message:
                 break
             self.points[index : index + 2] = role, sent
@@ -445,6 +452,7 @@ class Recording:
         ballot: Ballot | None = None,
         slot: Slot | None = None,
     ) -> None:
+        """Record a state change. It is shown on the line of its `cause`, or else on a line of its own."""
         mark = Mark(self.now, str(node), kind, text, ballot, slot)
         self._add_point(mark)
         self.marks.append(mark)
@@ -452,3 +460,7 @@ class Recording:
             cause.effects.append(mark)
         else:
             self.timeline.append((self.now, mark))
+
+
+def _carries_decided_value(message: AnyMessage, slot: Slot) -> bool:
+    return isinstance(message, Decided) and any(entry.slot == slot for entry in message.entries)

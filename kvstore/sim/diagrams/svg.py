@@ -59,6 +59,19 @@ _LEGEND_SYMBOLS: Final = {
     "leader": ("bar", "#fbbf24"),
     "candidate": ("bar", "#93c5fd"),
 }
+# Offsets from the center, in pixels, clockwise from the top.
+_STAR_CORNERS: Final = (
+    (0, -8),
+    (2.4, -2.6),
+    (8, -2.4),
+    (3.6, 1.4),
+    (5, 7),
+    (0, 3.8),
+    (-5, 7),
+    (-3.6, 1.4),
+    (-8, -2.4),
+    (-2.4, -2.6),
+)
 _HEADING_PX: Final = 26
 _TIMESTAMP_SPACING_PX: Final = 38
 _STYLE: Final = """
@@ -100,28 +113,37 @@ def _draw_diagram(layout: Layout) -> str:
     """Return the diagram's elements. Labels come last so that lines do not cover them."""
     recording = layout.recording
     parts = [_define_arrowheads()]
-    bottom = layout.height - 16
-    for participant in layout.participants:
-        x = layout.x(participant)
-        parts.append(f'<text class="participant" x="{x:.1f}" y="{TOP_PX - 24}">{_format_name(participant)}</text>')
-        dash = "" if participant in recording.nodes else ' stroke-dasharray="2 4"'  # clients get dashed lifelines
-        parts.append(f'<line class="lifeline" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP_PX - 14}" y2="{bottom:.1f}"{dash}/>')
+    parts += [_draw_lifeline(layout, participant) for participant in layout.participants]
     parts += [_draw_state_span(layout, span) for span in find_state_spans(recording)]
     parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recording.faults)]
-    parts += [
-        f'<text class="time" x="78" y="{y + 4:.1f}">+{seconds * 1000:.0f} ms</text>'
-        for y, seconds in layout.compressed_idle_periods
-    ]
+    parts += [_draw_time(f"+{seconds * 1000:.0f} ms", y) for y, seconds in layout.compressed_idle_periods]
+
     parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recording.arrows if arrow.is_idle_heartbeat]
-    parts += [_draw_arrow(layout, p.point.item, p) for p in layout.placements if isinstance(p.point.item, Arrow)]
+    for placement in layout.placements:
+        item = placement.point.item
+        if isinstance(item, Arrow):
+            parts.append(_draw_arrow(layout, item, placement))
+
     parts += [_draw_annotation(layout, placement) for placement in layout.placements]
     parts += _draw_timestamps(layout)
     return "\n".join(part for part in parts if part)
 
 
+def _draw_lifeline(layout: Layout, participant: Participant) -> str:
+    """Draw a participant's name and its vertical line, which is dashed for a client."""
+    x = layout.x(participant)
+    bottom = layout.height - 16
+    dash = "" if participant in layout.recording.nodes else ' stroke-dasharray="2 4"'
+    return (
+        f'<text class="participant" x="{x:.1f}" y="{TOP_PX - 24}">{_format_name(participant)}</text>\n'
+        f'<line class="lifeline" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP_PX - 14}" y2="{bottom:.1f}"{dash}/>'
+    )
+
+
 def _draw_annotation(layout: Layout, placement: Placement) -> str:
     label = _draw_label(placement.label)
-    match item := placement.point.item:
+    item = placement.point.item
+    match item:
         case Arrow():
             return _wrap_arrow(item, f'<g color="{_COLORS[item.kind]}">{label}</g>')
         case FaultSpan():
@@ -138,10 +160,11 @@ def _draw_annotation(layout: Layout, placement: Placement) -> str:
 def _draw_label(label: Label) -> str:
     """Draw the text on a background that fades the lines behind it."""
     box = f'x="{label.left - 3:.1f}" y="{label.top:.1f}" width="{label.width + 6:.1f}" height="{label.height}"'
-    return f'<rect class="backing" {box} rx="3"/>' + "".join(
-        f'<text x="{label.left:.1f}" y="{label.top + LINE_PX * number - 4:.1f}">{escape(line)}</text>'
-        for number, line in enumerate(label.lines, start=1)
-    )
+    parts = [f'<rect class="backing" {box} rx="3"/>']
+    for number, line in enumerate(label.lines, start=1):
+        baseline = label.top + LINE_PX * number - 4
+        parts.append(f'<text x="{label.left:.1f}" y="{baseline:.1f}">{escape(line)}</text>')
+    return "".join(parts)
 
 
 def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
@@ -163,7 +186,12 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
 
 
 def _wrap_arrow(arrow: Arrow, content: str) -> str:
-    style = " client" if arrow.kind is MessageKind.CLIENT else " idle" if arrow.is_idle_heartbeat else ""
+    """Group `content` under the arrow's CSS classes and tooltip."""
+    style = ""
+    if arrow.kind is MessageKind.CLIENT:
+        style = " client"
+    elif arrow.is_idle_heartbeat:
+        style = " idle"
     return f'<g class="arrow{style}"><title>{escape(_format_tooltip(arrow))}</title>{content}</g>'
 
 
@@ -172,7 +200,8 @@ def _draw_idle_heartbeat(layout: Layout, arrow: Arrow) -> str:
         return ""
     x1 = layout.x(arrow.sender)
     x2 = layout.x(arrow.to)
-    x2 = x1 + (x2 - x1) * 0.3 if arrow.drop_reason else x2
+    if arrow.drop_reason:
+        x2 = x1 + (x2 - x1) * 0.3
     y1 = layout.y(arrow.sent_at)
     y2 = layout.y(arrow.ended_at)
     marker = "" if arrow.drop_reason else f' marker-end="url(#m-{arrow.kind.name})"'
@@ -204,13 +233,12 @@ def _draw_symbol(shape: str, x: float, y: float, color: str) -> str:
         case "circle":
             return f'<circle cx="{x:.1f}" cy="{y:.1f}" r="4.6" fill="{color}" stroke="#fff"/>'
         case "star":
-            points = ((0, -8), (2.4, -2.6), (8, -2.4), (3.6, 1.4), (5, 7), (0, 3.8), (-5, 7), (-3.6, 1.4), (-8, -2.4))
-            path = " ".join(f"{x + dx:.1f},{y + dy:.1f}" for dx, dy in (*points, (-2.4, -2.6)))
+            path = " ".join(f"{x + dx:.1f},{y + dy:.1f}" for dx, dy in _STAR_CORNERS)
             return f'<polygon points="{path}" fill="{color}" stroke="#fff"/>'
         case "triangle":
             path = f"{x - 5:.1f},{y - 5:.1f} {x + 6:.1f},{y:.1f} {x - 5:.1f},{y + 5:.1f}"
             return f'<polygon points="{path}" fill="{color}" stroke="#fff"/>'
-        case _:
+        case _:  # a cross
             path = f"M{x - 5:.1f} {y - 5:.1f}l10 10m0 -10l-10 10"
             return f'<path d="{path}" stroke="{color}" stroke-width="2.4" fill="none"/>'
 
@@ -219,7 +247,9 @@ def _draw_state_span(layout: Layout, span: StateSpan) -> str:
     x = layout.x(span.node)
     y1 = layout.y(span.since)
     y2 = layout.y(span.until)
-    tip = f"<title>{escape(f'node {span.node} {span.state} {span.ballot}'.strip())}</title>"
+    description = f"node {span.node} {span.state} {span.ballot}".strip()
+    tip = f"<title>{escape(description)}</title>"
+
     if span.state in {"leader", "candidate"}:
         height = max(2.0, y2 - y1)
         attributes = f'x="{x - 6:.1f}" y="{y1:.1f}" width="12" height="{height:.1f}" rx="3"'
@@ -242,15 +272,20 @@ def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
 def _draw_timestamps(layout: Layout) -> list[str]:
     """Draw times in the left margin, skipping those that would overlap."""
     parts: list[str] = []
-    last = 0.0
+    previous_y = 0.0
     idle_period_ys = [y for y, _ in layout.compressed_idle_periods]
     for placement in layout.placements:
-        at = placement.point.at
-        if placement.y < last + _TIMESTAMP_SPACING_PX or any(abs(placement.y - y) < 14 for y in idle_period_ys):
+        is_near_previous = placement.y < previous_y + _TIMESTAMP_SPACING_PX
+        is_near_idle_period = any(abs(placement.y - y) < 14 for y in idle_period_ys)
+        if is_near_previous or is_near_idle_period:
             continue
-        last = placement.y
-        parts.append(f'<text class="time" x="78" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')
+        previous_y = placement.y
+        parts.append(_draw_time(f"{placement.point.at * 1000:.1f} ms", placement.y))
     return parts
+
+
+def _draw_time(text: str, y: float) -> str:
+    return f'<text class="time" x="78" y="{y + 4:.1f}">{text}</text>'
 
 
 def _define_arrowheads() -> str:
@@ -273,7 +308,7 @@ def _draw_legend(width: float) -> tuple[str, int]:
         entry_px = 40 + CHAR_PX * len(text)
         if x + entry_px > width:
             x = 16.0
-            y = y + 20
+            y += 20
         sample = _draw_symbol(shape, x + 11, y - 4, color)
         parts.append(f'{sample}<text x="{x + 26:.1f}" y="{y}">{escape(text)}</text>')
         x += entry_px

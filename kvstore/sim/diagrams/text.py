@@ -57,13 +57,18 @@ class TextTrace:
     def flush(self, *, final: bool = False) -> None:
         """Format the new items. Unless `final` is set, hold back those that may still gain effects."""
         timeline = self._recording.timeline
-        for index in range(len(self.lines) + self.hidden_heartbeats, len(timeline)):
+        first_new = len(self.lines) + self.hidden_heartbeats
+        for index in range(first_new, len(timeline)):
             at, item = timeline[index]
-            if not final and at > self._recording.now - CAUSE_WINDOW_S:
+            may_gain_effects = at > self._recording.now - CAUSE_WINDOW_S
+            if may_gain_effects and not final:
                 return
-            if isinstance(item, Arrow) and item.is_idle_heartbeat and not self._show_idle_heartbeats:
+
+            is_idle_heartbeat = isinstance(item, Arrow) and item.is_idle_heartbeat
+            if is_idle_heartbeat and not self._show_idle_heartbeats:
                 self.hidden_heartbeats += 1
                 continue
+
             line = _format_item(at, item)
             self.lines.append(click.unstyle(line))
             if self._echo:
@@ -96,14 +101,21 @@ def _format_item(at: float, item: Item) -> str:
         case Arrow() if item.drop_reason:
             return _format_line(at, item, f"{item.sender} ↛ {item.to}", item.text, f"dropped: {item.drop_reason}")
         case Arrow():
-            effects = ", ".join(dict.fromkeys(mark.text for mark in item.effects))
-            return _format_line(at, item, f"{item.sender} → {item.to}", item.text, effects and f"{item.to} {effects}")
+            return _format_line(at, item, f"{item.sender} → {item.to}", item.text, _format_effects(item))
         case Mark(kind=MarkKind.NOTE):  # commentary that belongs to no node
             return click.style(f"\n{item.text}\n", bold=True)
         case Mark():
             return _format_line(at, item, item.node, item.text)
         case FaultSpan():
-            return click.style(_format_line(at, item, "fault", f"{item.kind}: {item.text}"), fg="red", bold=True)
+            line = _format_line(at, item, "fault", f"{item.kind}: {item.text}")
+            return click.style(line, fg="red", bold=True)
+
+
+def _format_effects(arrow: Arrow) -> str:
+    if not arrow.effects:
+        return ""
+    distinct_texts = dict.fromkeys(mark.text for mark in arrow.effects)
+    return f"{arrow.to} {', '.join(distinct_texts)}"
 
 
 def _format_line(at: float, item: Item, route: str, text: str, effect: str = "") -> str:

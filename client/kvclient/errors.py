@@ -84,7 +84,10 @@ class RequestRejected(KvError):
 
 
 class InvalidArgument(RequestRejected):
-    """The request is invalid, for example an empty key, a duplicate key in a transaction or an oversized value."""
+    """The request is invalid, for example an empty key, a duplicate key in a transaction or an oversized value.
+
+    As with etcd, a request that even exceeds gRPC's message limit raises `ResourceExhausted` instead.
+    """
 
 
 class NotFound(RequestRejected):

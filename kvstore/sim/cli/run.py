@@ -61,7 +61,8 @@ class RunResult:
     def verdict(self) -> str:
         """A one-line summary."""
         if self.ok:
-            return f"all invariants held ({sum(self.checks.values())} checks); all nodes have the same log and state"
+            checks = sum(self.checks.values())
+            return f"all invariants held ({checks} checks); all running nodes have the same log and state"
         return f"{self.invariant} violated ({INVARIANTS[self.invariant]}): {self.detail}"
 
 
@@ -187,7 +188,7 @@ def run(
 
     if diagram is not None:
         diagram.write_text(render_svg(cluster.recording, command), encoding="utf-8")
-    _print_result(result, command, output=output, quiet=quiet)
+    _print_result(result, command, output=output, quiet=quiet, has_random_faults=bool(faults))
     if not result.ok:
         context.exit(common.EXIT_FAILURE)
 
@@ -205,19 +206,19 @@ def _check_diagram_path(diagram: Path) -> None:
         raise click.BadParameter(f"directory {diagram.parent} does not exist", param_hint="--diagram")
 
 
-def _print_result(result: RunResult, command: str, *, output: str, quiet: bool) -> None:
+def _print_result(result: RunResult, command: str, *, output: str, quiet: bool, has_random_faults: bool) -> None:
     if output == "json":
         fields = {"command": command, "ok": result.ok, "verdict": result.verdict, **asdict(result)}
         if quiet:
             del fields["trace"]
         common.print_json(fields)
     elif result.ok:
-        _print_summary(result)
+        _print_summary(result, has_random_faults=has_random_faults)
     else:
         click.echo(f"{result.summary}\n\nTo reproduce: {command}")
 
 
-def _print_summary(result: RunResult) -> None:
+def _print_summary(result: RunResult, *, has_random_faults: bool) -> None:
     table = Table("slot", "value", "chosen in ballot", "decided by nodes", title="Decided log", title_justify="left")
     for row in result.log:
         table.add_row(str(row.slot), escape(row.value), row.ballot, " ".join(map(str, row.decided_by)))
@@ -230,7 +231,8 @@ def _print_summary(result: RunResult) -> None:
     console.print(f"messages dropped: {_format_counts(result.dropped_messages)}")
     console.print(f"idle heartbeats not shown: {result.hidden_heartbeats}")
     console.print(f"leader ballots: {', '.join(result.leader_ballots) or 'none'}")
-    console.print(f"random faults: {_format_counts(result.faults)}")
+    if has_random_faults:
+        console.print(f"random faults: {_format_counts(result.faults)}")
     console.print(f"writes acknowledged: {result.acknowledged_writes}")
 
 

@@ -194,6 +194,8 @@ class Recording:
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
         self._tallies: dict[tuple[Slot, Ballot], _Tally] = {}
         self._chosen_values: dict[Slot, Value] = {}
+        # For each node, the time of the last line that shows one of its promises or votes.
+        self._last_record_shown_at = dict.fromkeys(nodes, 0.0)
 
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
@@ -346,13 +348,21 @@ class Recording:
     def _record_durable(self, node: MachineId, record: Record) -> None:
         match record:
             case PromiseRecord(ballot):
-                cause = self._find_cause(node, lambda m: isinstance(m, Prepare) and m.ballot == ballot)
-                self._add_mark(node, MarkKind.PROMISED, f"promises {ballot}", cause)
+                self._record_promise(node, ballot)
             case AcceptRecord(slot, ballot, value):
                 self._record_accept(node, slot, ballot, value)
             case LearnRecord(slot):
                 cause = self._find_cause(node, lambda message: _carries_decided_value(message, slot))
                 self._add_mark(node, MarkKind.COPIED_FROM_PEER, f"learns slot {slot}", cause)
+
+    def _record_promise(self, node: MachineId, ballot: Ballot) -> None:
+        cause = self._find_cause(node, lambda message: isinstance(message, Prepare) and message.ballot == ballot)
+        # The Prepare may arrive while an earlier vote is still being written. On the line of its Prepare, the promise
+        # would then precede that vote and appear to be broken by it, so the promise gets a line of its own.
+        if self._line_time(cause) < self._last_record_shown_at[node]:
+            cause = None
+        self._last_record_shown_at[node] = self._line_time(cause)
+        self._add_mark(node, MarkKind.PROMISED, f"promises {ballot}", cause)
 
     def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot, value: Value) -> None:
         tally = self._tallies.setdefault((slot, ballot), _Tally())
@@ -361,7 +371,7 @@ class Recording:
         tally.has_quorum = is_quorum(self._configuration_at(slot), tally.voters)
 
         cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
-        shown_at = self.now if cause is None or cause.ended_at is None else cause.ended_at
+        shown_at = self._line_time(cause)
         # A vote is shown on the line of its Accept, but disks can finish in another order than the Accepts arrived.
         # If that would make the wrong vote appear to complete the quorum, this vote gets a line of its own.
         if tally.has_quorum and shown_at <= tally.last_shown_at:
@@ -369,6 +379,7 @@ class Recording:
             shown_at = self.now
         if not had_quorum:
             tally.last_shown_at = max(tally.last_shown_at, shown_at)
+        self._last_record_shown_at[node] = max(self._last_record_shown_at[node], shown_at)
 
         kind = MarkKind.ACCEPTED
         text = f"accepts slot {slot} at {ballot}"
@@ -441,6 +452,12 @@ class Recording:
             if arrow.message is not None and predicate(arrow.message):
                 return arrow
         return None
+
+    def _line_time(self, cause: Arrow | None) -> float:
+        """Return the time of the line on which a new mark with this cause would be shown."""
+        if cause is None or cause.ended_at is None:
+            return self.now
+        return cause.ended_at
 
     def _add_mark(
         self,

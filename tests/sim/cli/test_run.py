@@ -32,6 +32,11 @@ def test_quiet_omits_trace() -> None:
     assert "→" not in summary, "arrows appear only in the trace"
 
 
+def test_summary_counts_random_faults_only() -> None:
+    assert "random faults" not in kv_sim("--scenario single-value --quiet"), "its partition is scripted"
+    assert "random faults" in kv_sim("--rounds 1 --faults loss --quiet")
+
+
 def test_json_output() -> None:
     result = json.loads(kv_sim("--rounds 2 -o json"))
     assert result["ok"] is True

@@ -109,6 +109,22 @@ def test_vote_that_is_marked_as_choosing_completes_the_quorum_in_the_printed_ord
     assert len(votes) > 20
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2, 15])
+def test_no_node_appears_to_break_its_promise_in_the_printed_order(seed: int) -> None:
+    for run in (run_scenario("duel", seed), run_write_rounds(rounds=4, proposers=3, seed=seed)):
+        promised: dict[str, tuple[int, int]] = {}
+        for line in run.result.trace:
+            for verb, round_number, proposer in re.findall(r"(promises|accepts slot \d+ at) (\d+)\.(\d+)", line):
+                _time, sender, arrow, receiver, *_ = line.split()
+                node = receiver if arrow == "→" else sender
+                ballot = (int(round_number), int(proposer))
+                assert ballot >= promised.get(node, ballot), line
+                if verb == "promises":
+                    promised[node] = ballot
+        assert len(promised) == 3
+
+
 def test_single_proposer_uses_one_slot_per_round() -> None:
     result = run_write_rounds(rounds=6, seed=1, nodes=5).result
     assert list_commands(result) == [f"put round{n}=alice" for n in range(1, 7)]

@@ -97,14 +97,29 @@ def test_forked_children_spread_unless_the_order_is_kept():
     assert first_endpoints("http://near:1,far:1?shuffle_endpoints=false") == {"near:1"}
 
 
-async def test_idle_service_calls_only_to_check_its_mirror(tmp_path, traffic):
+async def test_idle_service_calls_only_to_read_its_key(tmp_path, traffic):
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
         mirror, member = await start_service(default_client(cluster))
-        await asyncio.sleep(10)
+        await asyncio.sleep(11)
         await traffic.count_for(60)
-        assert (traffic.calls.total(), traffic.dials.total()) == (12, 0)
+        assert (traffic.calls.total(), traffic.dials.total()) == (18, 0)
         assert member.is_held
         assert mirror.staleness < 10
+
+
+@pytest.mark.parametrize("ttl_s", [2, 10, 21])
+async def test_mirror_that_shares_the_reads_of_a_holder_is_no_staler_than_it_says(tmp_path, ttl_s):
+    now = asyncio.get_running_loop().time
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        operator = cluster.client()
+        mirror, _member = await start_service(default_client(cluster), ttl_s)
+        written_at = {}
+        for _ in range(30):
+            put = await operator.put("elsewhere", "")
+            written_at[put.revision] = now()
+            await asyncio.sleep(0.7)
+            age_s = now() - written_at.get(mirror.revision + 1, now())
+            assert age_s <= mirror.staleness < 5.5
 
 
 @pytest.mark.parametrize(("pass_s", "timeout_s"), [(0.1, 60), (0.3, 60), (0.15, 6)])
@@ -232,7 +247,7 @@ async def test_client_soon_gets_past_the_dead_node_of_a_balancer_and_still_backs
 
 
 @pytest.mark.parametrize("fault", ["none", "killed", "cut off"])
-async def test_holder_whose_key_is_watched_learns_of_its_deletion(tmp_path, fault):
+async def test_member_learns_of_its_deletion_with_the_next_renewal(tmp_path, fault):
     async with FaultyCluster(tmp_path) as cluster:
         node = cluster.followers[0]
         operator = cluster.client(cluster.leader)
@@ -242,24 +257,24 @@ async def test_holder_whose_key_is_watched_learns_of_its_deletion(tmp_path, faul
             await cluster.kill(node)
         with cluster.network.cut(cluster.links(node) if fault == "cut off" else []):
             assert await operator.delete("web/a")
-            # The next renewal waits for a second on a node that is cut off.
-            await asyncio.sleep(1.4 if fault == "cut off" else 0.4)
+            # With two endpoints, the next read waits for half the TTL on a node that is cut off.
+            await asyncio.sleep(1.7 if fault == "cut off" else 0.4)
             assert await operator.get("web/a") is not None
 
 
-async def test_holders_learn_of_a_deletion_that_their_stalled_node_cannot_apply(tmp_path):
-    async with FaultyCluster(tmp_path, election_timeout_ms=1000) as cluster:
-        node = cluster.followers[0]
+@pytest.mark.parametrize("kind", ["lock", "member"])
+async def test_holder_learns_of_a_deletion_that_its_stalled_node_cannot_apply(tmp_path, kind):
+    async with FaultyCluster(tmp_path, election_timeout_ms=5000) as cluster:  # as on etcd, the node stays in service
+        node, other = cluster.followers
         operator = cluster.client(cluster.leader)
-        lock = cluster.client(node, *cluster.followers[1:], cluster.leader, exactly_once=False).lock("web", ttl=3)
-        await lock.acquire()
-        await cluster.client(node, cluster.leader, exactly_once=False).group("webs", 9).join(member_id="a")
-        await asyncio.sleep(8.6)  # both will renew before the node steps aside
+        client = cluster.client(node, other, cluster.leader, exactly_once=False)
+        holder = client.lock("web", ttl=3) if kind == "lock" else client.group("web", 3).join()
+        await holder.acquire()
+        lease_id = holder.lease_id
+        await asyncio.sleep(2.6)
         with cluster.stalled(node, STATE):
             await operator.put("k", "")
             await asyncio.sleep(0.2)
             assert await operator.delete("web", prefix=True)
             await asyncio.sleep(1.5)
-            assert not lock.is_held
-            await asyncio.sleep(1.4)
-            assert await operator.get("webs/a") is not None
+            assert not holder.is_held or holder.lease_id != lease_id

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvclient.api.keep_alive import KeepAlive
 from kvclient.api.lease import AsyncLeaseHolder
-from kvclient.api.renewal import KeyMonitor, _Renewal
+from kvclient.api.renewal import _Renewal
 from kvclient.recipes.group import AsyncGroupMember
 from kvclient.recipes.locks import AsyncLeadership, AsyncLock, _is_contender
 from kvclient.recipes.semaphore import _Permit
@@ -18,7 +18,6 @@ _HOLDING: Final = "tests/client/recipes/test_holding.py"
 _KEY_IS_GONE: Final = f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone"
 _SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
 _QUIET: Final = "tests/client/test_quiet_clients.py"
-_STALLED: Final = f"{_QUIET}::test_holders_learn_of_a_deletion_that_their_stalled_node_cannot_apply"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
 
 MUTANTS: Final = (
@@ -38,19 +37,9 @@ MUTANTS: Final = (
         test=f"{_KEY_IS_GONE}[lock-asyncio]",
     ),
     Mutant(
-        "lets a holder trust the watch of a node that its renewals have left",
-        Edit(KeyMonitor.after_renewal, "self._restart()", "pass"),
-        test=f"{_QUIET}::test_holder_whose_key_is_watched_learns_of_its_deletion[cut off]",
-    ),
-    Mutant(
-        "lets a holder of a lock trust the watch of a stalled node",
-        Edit(KeyMonitor._read_and_watch, "not self._may_watch or ", ""),
-        test=_STALLED,
-    ),
-    Mutant(
-        "lets a holder ignore that a stalled node has ended its watch",
-        Edit(KeyMonitor._read_and_watch, "self._watched_on = None", "return"),
-        test=_STALLED,
+        "lets a holder trust its key on a stalled node",
+        Edit(KeepAlive._check_key, "range_(single_key(key))", "range_(single_key(key), serializable=True)"),
+        test=f"{_QUIET}::test_holder_learns_of_a_deletion_that_its_stalled_node_cannot_apply[member]",
     ),
     Mutant(
         "lets a holder back off until its lease has run out",
@@ -69,7 +58,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a holder forget its key after it has rejoined",
-        Edit(AsyncGroupMember._rejoin, "self._require_keep_alive().follow(self._key, may_watch=True)", "pass"),
+        Edit(AsyncGroupMember._rejoin, "self._require_keep_alive().follow(self._key)", "pass"),
         test=f"{_HOLDING}::test_member_rejoins_each_time_that_its_key_is_deleted",
     ),
     Mutant(

@@ -1,9 +1,10 @@
 """A client's settings, and the state that its calls share: the endpoints and the cluster id."""
 
+import math
 import random
 import socket
 from collections.abc import Callable, Iterable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from kvclient._connection.credentials import Credentials
 from kvclient._connection.endpoints import (
@@ -32,6 +33,13 @@ CONNECT_TIMEOUT_MIN_S = 0.05
 STALL_TIMEOUT_MIN_S = 0.25
 STALL_TIMEOUT_MAX_S = 2.0
 STALL_TIMEOUT_SINGLE_S = 10.0
+
+
+class RevisionRead(NamedTuple):
+    """The store's revision according to a linearizable read. It covers every write completed before `requested_at`."""
+
+    revision: int
+    requested_at: float
 
 
 class ClusterIdentity:
@@ -77,6 +85,7 @@ class ClientContext:
         preferred_endpoint: Where the next request starts, or empty for the first endpoint in that order.
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
+        latest_key_check: From the latest read of a holder's key. It saves the client's mirrors a read of their own.
         check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
         is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
             move to the leader, and gives the session up when it closes.
@@ -113,6 +122,7 @@ class ClientContext:
         self.preferred_endpoint = ""
         self._failover_order: list[str] = []  # updated in place, so that running calls and watches see the change
         self.cluster = ClusterIdentity()
+        self.latest_key_check = RevisionRead(0, -math.inf)
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.is_transient = False
 

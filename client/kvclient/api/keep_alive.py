@@ -5,7 +5,8 @@ before it sent the request, and considers the lease lost no later than the serve
 paused right after checking its lease, so resources outside the store must be protected with a fencing token.
 
 A lock, a leadership or a membership is a key on a lease, and someone may delete that key while the lease lives on. The
-key is therefore monitored from the first renewal on. A hold that ends before that pays nothing for it.
+key is therefore read with each renewal. A watch would not do: a node that has stopped applying writes still passes
+renewals on, while its watches are silent.
 """
 
 import asyncio
@@ -24,11 +25,11 @@ from kvclient._connection.backoff import (
     BACKOFF_INITIAL_S,
     CALLER_PATIENCE_S,
 )
-from kvclient._connection.calls import Call, new_lease_id, revoke_call
-from kvclient._connection.context import remaining_s
+from kvclient._connection.calls import Call, new_lease_id, range_, revoke_call
+from kvclient._connection.context import RevisionRead, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
-from kvclient.api.renewal import KeyMonitor, Renewer, renew_once
+from kvclient.api.renewal import Renewer, renew_once
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -40,8 +41,7 @@ from kvclient.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from kvclient.model.keys import to_printable
-from kvclient.model.results import KeyValue
+from kvclient.model.keys import single_key, to_printable
 
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
@@ -111,7 +111,7 @@ class KeepAlive:
         self.key: bytes | None = None  # set by `follow`
         self._create_revision = 0
         self._renewer = Renewer(connections, self.lease_id)
-        self._key_monitor: KeyMonitor | None = None
+        self._key_check: asyncio.Task[None] | None = None
         self._scopes: WeakSet[CancelScope] = WeakSet()
         self._was_released = False
         self._was_given_up = False  # whether the key or the cluster is known to be gone
@@ -221,24 +221,21 @@ class KeepAlive:
 
     # The key
 
-    def follow(self, key: bytes, *, create_revision: int = 0, may_watch: bool = False) -> None:
-        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision.
-
-        With `may_watch`, an idle holder makes no calls, but learns of a loss late if its node is behind.
-        """
+    def follow(self, key: bytes, *, create_revision: int = 0) -> None:
+        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision."""
         self.key = key
         self._create_revision = create_revision
-        self._key_monitor = KeyMonitor(
-            self._connections,
-            self._renewer,
-            key,
-            cluster_id=self.cluster_id,
-            timeout_s=self.ttl_s,
-            may_watch=may_watch,
-            on_version=self._check_key,
-        )
 
-    def _check_key(self, kv: KeyValue | None) -> None:
+    async def _check_key(self, key: bytes) -> None:
+        requested_at = clock()
+        try:
+            found = await self._connections.run_unary(
+                range_(single_key(key)), self.ttl_s, cluster_id=self.cluster_id, patience_s=BACKGROUND_PATIENCE_S
+            )
+        except (KvError, asyncio.CancelledError):  # the next renewal brings another check
+            return
+        self._connections.context.latest_key_check = RevisionRead(found.revision, requested_at)
+        kv = next(iter(found), None)
         if kv is None or kv.lease != self.lease_id or self._create_revision not in (0, kv.create_revision):
             self.lose_key()
 
@@ -332,11 +329,10 @@ class KeepAlive:
                 if wait_s > 0:
                     await asyncio.sleep(min(CLOCK_CHECK_S, wait_s))
                     continue
-                if self._key_monitor is not None:
-                    self._key_monitor.before_renewal()
+                # The renewal does not wait for the read, which a long command or a slow disk can delay beyond the TTL.
+                if self.key is not None and not self._connections.is_running(self._key_check):
+                    self._key_check = self._connections.spawn(self._check_key(self.key))
                 await self._renew()
-                if self._key_monitor is not None:
-                    self._key_monitor.after_renewal()
 
     async def _renew(self) -> None:
         requested_at = clock()
@@ -360,9 +356,8 @@ class KeepAlive:
     def _on_renewal_ended(self, _task: object) -> None:
         self._connections.context.cluster.id_change_listeners.discard(self._on_cluster_changed)
         self._renewer.close()
-        if self._key_monitor is not None:
-            self._key_monitor.close()
-            self._key_monitor = None  # it refers back to this object
+        if self._key_check is not None:
+            self._key_check.cancel()
         self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:

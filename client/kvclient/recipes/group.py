@@ -203,7 +203,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         call = calls.put(self._key, self._data, keep_alive.lease_id)
         result = await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)
         self._joined_revision = self._written_revision = result.revision
-        keep_alive.follow(self._key, may_watch=True)
+        keep_alive.follow(self._key)
         self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
         self._group._arrivals[self] = use.caller
 
@@ -229,7 +229,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 own_leases.add(self.lease_id)
                 is_listed = await self._restore_key(kv)
                 if is_listed:
-                    self._require_keep_alive().follow(self._key, may_watch=True)
+                    self._require_keep_alive().follow(self._key)
                     return
             except ClientClosed:
                 raise

@@ -17,6 +17,7 @@ from kvclient._connection.backoff import (
     BACKGROUND_PATIENCE_S,
     CALLER_PATIENCE_S,
 )
+from kvclient._connection.context import RevisionRead
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked
 from kvclient.api.history import Moment, to_revision
@@ -82,6 +83,7 @@ class MirrorUpdater(Generic[V]):
         self._codec = values
         self._connections = connections
         self._interval_s = interval_s
+        self._checked_at = -math.inf  # when the read for the latest check was requested
         self._tasks: list[asyncio.Task[None]] = []
         self._catching_up: asyncio.Task[None] | None = None
 
@@ -179,23 +181,21 @@ class MirrorUpdater(Generic[V]):
         """When the next check is due, see the watch reach the store's revision, or else have the keys listed again."""
         informer = self.informer
         pause_s = min(self._interval_s, _PROGRESS_INTERVAL_S)
-        await asyncio.sleep(pause_s if informer.error else self._interval_s)
+        self._checked_at = max(self._checked_at, informer.confirmed_at)  # a listing counts as a check
+        due_in_s = 0.0 if informer.error else self._checked_at + self._interval_s - clock()
+        await asyncio.sleep(max(pause_s, due_in_s))
         # In an outage, one failed check has set `error`. It is enough that the watch keeps trying.
         while informer.error and informer.watch._is_reconnecting:  # noqa: ASYNC110, SLF001
             await asyncio.sleep(CALLER_PATIENCE_S)
-        started_at = clock()
         watch = informer.watch
         cluster_id = informer.cluster_id
         reached = watch.revision
-        # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
-        call = calls.range_(single_key(prefix_range(informer.entries.prefix).key), count_only=True)
-        found = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
-        revision = found.revision
+        revision, self._checked_at = await self._read_revision()
         is_restored = revision < reached or cluster_id != self._connections.context.cluster.id
         advanced_at = clock()
         while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:
             if (reached := watch.revision) >= revision:
-                informer.confirmed_at = started_at
+                informer.confirmed_at = self._checked_at
                 informer.error = None
                 return
             await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
@@ -203,6 +203,20 @@ class MirrorUpdater(Generic[V]):
             if watch.revision > reached:
                 advanced_at = clock()
         await watch.close()
+
+    async def _read_revision(self) -> RevisionRead:
+        """Read the store's revision, unless a lock or a member of this client has done so since the last check."""
+        informer = self.informer
+        shared = self._connections.context.latest_key_check
+        is_recent = shared.requested_at > max(self._checked_at, informer.confirmed_at)
+        is_overtaken = shared.revision < informer.watch.revision  # only a new read can tell that from a restore
+        if is_recent and not is_overtaken and informer.error is None:
+            return shared
+        requested_at = clock()
+        # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
+        call = calls.range_(single_key(prefix_range(informer.entries.prefix).key), count_only=True)
+        found = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
+        return RevisionRead(found.revision, requested_at)
 
     def _publish(self) -> None:
         self.snapshot = MirrorSnapshot(self.informer.entries, self.informer.watch.revision, self._codec)

@@ -19,6 +19,7 @@ from kvclient.cli.common import (
     BYTES,
     COMMAND_ARGUMENT,
     INT64_MAX,
+    KEEP_ORDER_OPTION,
     OUTPUT_FORMATS,
     PREFIX_OPTION,
     ErrorHandlingGroup,
@@ -108,7 +109,7 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
     metavar="A,B,C",
     callback=checked_by(parse_endpoints),
     help="Comma-separated server addresses (host:port or https://host:port), tried in order. "
-    "Watches and group members use a random order. May be repeated.",
+    "Watches and group members use a random order by default. May be repeated.",
 )
 @click.option(
     "--timeout",
@@ -319,6 +320,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
 @click.option("--per-revision", is_flag=True, help="Run COMMAND once for all events of a revision.")
+@KEEP_ORDER_OPTION
 @click.pass_obj
 def watch(
     settings: Settings,
@@ -329,6 +331,7 @@ def watch(
     rev: Moment,
     prev_kv: bool,
     per_revision: bool,
+    keep_endpoint_order: bool,
 ) -> None:
     """Print changes to KEY until interrupted.
 
@@ -355,7 +358,7 @@ def watch(
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")
 
-    client = settings.connect(spreads=True)
+    client = settings.connect(spreads=not keep_endpoint_order)
     with (
         until_interrupted(),
         interrupt_on_termination(),

@@ -302,6 +302,9 @@ def parse_ttl(value: str | int) -> int:
 
 PREFIX_OPTION: Final = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
 ALL_OPTION: Final = click.option("--all", "allows_all", is_flag=True, help="Allow an empty prefix, which is every key.")
+KEEP_ORDER_OPTION: Final = click.option(
+    "--keep-endpoint-order", is_flag=True, help="Try the endpoints in the given order, to prefer a near node."
+)
 COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 
 

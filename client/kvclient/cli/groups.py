@@ -8,6 +8,7 @@ from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
     COMMAND_ARGUMENT,
+    KEEP_ORDER_OPTION,
     Settings,
     until_interrupted,
 )
@@ -33,6 +34,7 @@ def group() -> None:
 @COMMAND_ARGUMENT
 @click.option("--id", "member_id", metavar="ID", help="The member's id, without a slash.  [default: random]")
 @TTL_OPTION
+@KEEP_ORDER_OPTION
 @click.pass_obj
 def join(
     settings: Settings,
@@ -42,6 +44,7 @@ def join(
     *,
     member_id: str | None,
     ttl: int,
+    keep_endpoint_order: bool,
 ) -> None:
     """Be a member of the group NAME, with DATA, while COMMAND runs.
 
@@ -58,7 +61,7 @@ def join(
     """
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
-    members = settings.connect(spreads=True).group(name, ttl)
+    members = settings.connect(spreads=not keep_endpoint_order).group(name, ttl)
     code = 0
     with until_interrupted(), interrupt_on_termination():
         with members.join(data, member_id=member_id) as member:
@@ -74,8 +77,9 @@ def join(
 @group.command(name="list")
 @NAME_ARGUMENT
 @click.option("--watch", is_flag=True, help="Print the members again after each change, following an empty line.")
+@KEEP_ORDER_OPTION
 @click.pass_obj
-def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
+def list_(settings: Settings, name: bytes, *, watch: bool, keep_endpoint_order: bool) -> None:
     """Print the id and data of each member of the group NAME.
 
     A key without a lease is not a member, and is reported on standard error.
@@ -84,7 +88,7 @@ def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
     Example:
       kv-client group list web
     """
-    named = settings.connect(spreads=watch).group(name)
+    named = settings.connect(spreads=watch and not keep_endpoint_order).group(name)
     with until_interrupted():
         listings = named.watch() if watch else [named.members()]
         for index, members in enumerate(listings):

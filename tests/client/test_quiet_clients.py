@@ -187,7 +187,7 @@ async def test_outage_costs_about_one_dial_a_second_and_delays_no_later_call(tmp
 
 
 @pytest.mark.parametrize(("ttl_s", "returning"), [(2, (1, 2)), (10, (2, 3)), (10, (1, 2, 3))])
-async def test_members_go_on_unnoticed_after_an_outage(tmp_path, ttl_s, returning):
+async def test_members_go_on_unnoticed_after_an_outage(tmp_path, caplog, ttl_s, returning):
     async with FaultyCluster(tmp_path) as cluster:
         members = [await default_client(cluster, seed).group("web", ttl_s).join() for seed in range(8)]
         await asyncio.sleep(ttl_s * 0.6)  # the second renewal is almost due
@@ -200,6 +200,8 @@ async def test_members_go_on_unnoticed_after_an_outage(tmp_path, ttl_s, returnin
         await asyncio.sleep(ttl_s + 2)
         assert all(member.is_held for member in members)
         assert await cluster.client().get("web/", prefix=True) == before
+        assert "was lost" not in caplog.text
+        assert caplog.text.count("with the same lease") == len(members)
 
 
 @pytest.mark.parametrize("ttl_s", [2, 10, 30])

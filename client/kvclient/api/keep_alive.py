@@ -117,7 +117,7 @@ class KeepAlive:
         self._was_given_up = False  # whether the key or the cluster is known to be gone
         self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
         # The reason to report if the lease is lost. A failed renewal replaces it.
-        self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
+        self._failure = Failure(Code.NOT_FOUND, "not renewed within the TTL", connections.context.endpoints[0])
         self._connections = connections
         self._deadline = LeaseDeadline()
         self._revocation: asyncio.Task[None] | None = None
@@ -144,6 +144,11 @@ class KeepAlive:
     def is_lost(self) -> bool:
         """Whether the lease ended without being released."""
         return not (self._was_released or self.is_held or self.is_inherited)
+
+    @property
+    def loss_reason(self) -> str:
+        """Why the lease counts as lost. It may still exist on the server."""
+        return self._failure.message
 
     def lease_lost_error(self) -> LeaseLost:
         """Return an exception that explains why the lease was lost."""

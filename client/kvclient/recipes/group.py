@@ -213,10 +213,11 @@ class AsyncGroupMember(AsyncLeaseHolder):
             while True:
                 keep_alive = self._require_keep_alive()
                 await keep_alive.stopped.wait()
-                logger.warning("rejoining the group as %s: %s", name, keep_alive.lease_lost_error())
+                logger.warning("rejoining the group as %s (lease %x: %s)", name, self.lease_id, keep_alive.loss_reason)
                 await keep_alive.stop(self._timeout_s)
                 await self._rejoin({keep_alive.lease_id})
-                logger.warning("rejoined the group as %s", name)
+                lease = "the same lease" if self.lease_id == keep_alive.lease_id else "a new lease"
+                logger.warning("rejoined the group as %s with %s", name, lease)
 
     async def _rejoin(self, own_leases: set[int]) -> None:
         """Go on with the lease and the key if they have survived, and otherwise replace them. Retry until done."""

@@ -161,6 +161,7 @@ class Channel:
         if failure is not None and self._is_default and failure.cause is not Cause.TLS_HANDSHAKE:
             failure = replace(failure, message=f"{failure.message}; {_DEFAULT_ENDPOINT_ADVICE}")
         self._last_failure = failure
+
         is_unanswered = not all(connection.handshake.done() for connection in self.connections)
         is_redirected = any(connection.redirect for connection in self.connections)
         if failure is None and is_unanswered and not is_redirected:
@@ -178,29 +179,44 @@ class Channel:
         self.connections = [connection for connection in self.connections if not connection.task.done()]
         if len(self.connections) >= CONNECTIONS_MAX:
             return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
+
         try:
             addresses = redirects or await self._resolve()
         except (OSError, UnicodeError) as error:
             return self._failure(f"cannot resolve the host name: {error}")
-        if self._tls and (contents := await self._certificate_files.result(REFRESH_WAIT_S)) is not None:
-            self._tls.reload_if_changed(contents)
+        await self._refresh_certificates()
+
         attempts = []
         for family, address in addresses:
-            attempts.append(Connection(self._endpoint, family, address, self._tls, self._context.check_connection))
-            self.connections.append(attempts[-1])
+            attempt = Connection(self._endpoint, family, address, self._tls, self._context.check_connection)
+            attempts.append(attempt)
+            self.connections.append(attempt)
             handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
             timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
             await wait_in_ticks(handshakes, timeout_s)
-            if winner := self._usable():
+
+            winner = self._usable()
+            if winner is not None:
                 self._last_address = winner.address
-                for connection in self.connections:
-                    if not connection.handshake.done():
-                        connection.drain()
+                self._abandon_handshakes()
                 return None
             if any(attempt.redirect for attempt in attempts):
                 return None
+
         failures = [attempt.failure for attempt in attempts if attempt.failure]
         return max(failures, key=lambda failure: failure.cause is Cause.TLS_HANDSHAKE, default=None)
+
+    async def _refresh_certificates(self) -> None:
+        if self._tls is None:
+            return
+        contents = await self._certificate_files.result(REFRESH_WAIT_S)
+        if contents is not None:
+            self._tls.reload_if_changed(contents)
+
+    def _abandon_handshakes(self) -> None:
+        for connection in self.connections:
+            if not connection.handshake.done():
+                connection.drain()
 
     def _take_redirects(self) -> list[tuple[int, Any]]:
         """Return the client ports that peer ports have named. Each is used once, since a restart may change it."""

@@ -50,7 +50,8 @@ T = TypeVar("T")
 
 # A lease can expire while this machine is suspended, so `clock` must count that time. CLOCK_BOOTTIME on Linux and
 # CLOCK_MONOTONIC on macOS do. `time.monotonic` does so only on Windows.
-_CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+_CLOCK_NAME: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
+_CLOCK_ID: Final = getattr(time, _CLOCK_NAME, None)
 clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 
 
@@ -89,7 +90,9 @@ class CancelScope:
         self._has_exited = True
         if not self._was_cancelled:
             return False
-        is_ours = self._task.uncancel() <= self._cancelling
+
+        pending_cancellations = self._task.uncancel()
+        is_ours = pending_cancellations <= self._cancelling
         if exc_type is None or not issubclass(exc_type, asyncio.CancelledError):
             try:
                 await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
@@ -101,7 +104,7 @@ class CancelScope:
 
 
 class KeepAlive:
-    """Grants one lease, renews it in the background and detects its loss or that of `key`. Bound to one loop."""
+    """Grants one lease, renews it in the background and detects when the lease or `key` is lost. Bound to one loop."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int, lease_id: int = 0) -> None:
         self.lease_id = lease_id or new_lease_id()
@@ -165,11 +168,13 @@ class KeepAlive:
         deadline = clock() + timeout_s
         while True:
             result = await self._grant(grant, deadline)
-            if clock() < self._deadline.expires_at - self.ttl_s / 2:  # the rest is enough for an equally slow renewal
+            has_half_ttl_left = clock() < self._deadline.expires_at - self.ttl_s / 2
+            if has_half_ttl_left:  # enough for an equally slow renewal
                 break
             await self._confirm(deadline)
             if self.is_held:
                 break
+
         self.cluster_id = self._connections.context.cluster.id
         self._is_in_doubt = False
         self._start_renewing()
@@ -189,6 +194,7 @@ class KeepAlive:
             ttl_s = await self._renewer.renew(TIMEOUT_MAX_S, cluster_id=self.cluster_id, patience_s=self._patience_s)
         if not ttl_s:
             return None
+
         successor = KeepAlive(self._connections, ttl_s=self.ttl_s, lease_id=self.lease_id)
         successor.cluster_id = self.cluster_id
         await successor._confirm(clock() + self.ttl_s)  # the first renewal may have been requested long ago
@@ -227,7 +233,11 @@ class KeepAlive:
     # The key
 
     def follow(self, key: bytes, *, create_revision: int = 0) -> None:
-        """Count the lease as lost once `key` is no longer attached to it or, if given, has another create revision."""
+        """Count the lease as lost once `key` is no longer attached to it.
+
+        Args:
+            create_revision: If not 0, the lease is also lost once the key has a different create revision.
+        """
         self.key = key
         self._create_revision = create_revision
 
@@ -240,12 +250,13 @@ class KeepAlive:
         except (KvError, asyncio.CancelledError):  # the next renewal brings another check
             return
         self._connections.context.latest_key_check = RevisionRead(found.revision, requested_at)
+
         kv = next(iter(found), None)
         if kv is None or kv.lease != self.lease_id or self._create_revision not in (0, kv.create_revision):
             self.lose_key()
 
     def lose_key(self) -> None:
-        """Give up the lease because its key is gone. It is no longer renewed, and `stop` revokes it."""
+        """Give up the lease because its key is gone. The lease is no longer renewed, and `stop` revokes it."""
         assert self.key is not None, "only a key that is followed can be lost"
         if not self.stopped.is_set():
             message = f"expired or revoked, or its key {to_printable(self.key)} was deleted or replaced"
@@ -260,9 +271,11 @@ class KeepAlive:
         """
         if self.is_inherited:
             return
-        self._was_released |= self.is_held or self._is_in_doubt
-        if self.is_lost:  # after a pause, the caller can notice that before the renewals do
+        if self.is_held or self._is_in_doubt:
+            self._was_released = True
+        if self.is_lost:  # after a pause, the caller can notice the loss before the renewals do
             self._mark_lost()
+
         may_exist = clock() < self._deadline.expires_at or self._is_in_doubt
         if may_exist and self._revocation is None:
             with suppress(ClientClosed):
@@ -270,12 +283,15 @@ class KeepAlive:
         self.stopped.set()
         if self._task is not None:
             self._task.cancel()
+
         if self._revocation is not None:
-            await asyncio.wait([self._revocation], timeout=min(timeout_s, self._revocation_wait_deadline - clock()))
+            wait_s = min(timeout_s, self._revocation_wait_deadline - clock())
+            await asyncio.wait([self._revocation], timeout=wait_s)
 
     def limit_revocation_wait(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
         """Let `stop` wait for the revocation until `deadline`, and only briefly if `exc_type` is an interrupt."""
-        if exc_type is not None and not issubclass(exc_type, Exception):
+        is_interrupt = exc_type is not None and not issubclass(exc_type, Exception)
+        if is_interrupt:
             deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
         self._revocation_wait_deadline = deadline
 

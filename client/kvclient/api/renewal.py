@@ -16,7 +16,7 @@ from kvclient._connection.unary import Answer, UnaryCall
 
 async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: float, *, cluster_id: int) -> int:
     """Renew a lease for a caller that is waiting. Return its TTL in seconds, or 0 if it does not exist."""
-    # A unary call would end its side of the stream, upon which etcd's gRPC proxy drops the renewal.
+    # A unary call would end its side of the stream, and etcd's gRPC proxy would then drop the renewal.
     with closing(Renewer(connections, lease_id)) as renewer:
         return await renewer.renew(timeout_s, cluster_id=cluster_id, patience_s=CALLER_PATIENCE_S)
 
@@ -42,8 +42,10 @@ class Renewer:
         renewal = _Renewal(pool, self._call, timeout_s, cluster_id=cluster_id, patience_s=patience_s, kept=self._stream)
         started_at = pool.loop.time()
         answer = await renewal.run()
+        elapsed_s = pool.loop.time() - started_at
+
         # etcd's gRPC proxy answers only a stream's first request at once, and the others at a slower pace of its own.
-        is_falling_behind = answer.stream is self._stream and pool.loop.time() - started_at > timeout_s / 2
+        is_falling_behind = answer.stream is self._stream and elapsed_s > timeout_s / 2
         self._stream = answer.stream
         # Streams are not kept on a crowded connection, or thousands of leases would use up the client's connections.
         if is_falling_behind or answer.stream.connection.is_crowded:
@@ -96,7 +98,8 @@ class _Renewal(UnaryCall[int]):
         return kept
 
     def _metadata(self) -> Metadata:
-        return [header for header in super()._metadata() if header[0] != "grpc-timeout"]  # the stream outlives the call
+        # The stream outlives the call, so it must not carry the call's timeout.
+        return [(name, value) for name, value in super()._metadata() if name != "grpc-timeout"]
 
     async def _exchange(self, stream: Stream) -> bytes | Failure:
         return await stream.exchange(self._call.request.SerializeToString(), self._left_s())

@@ -261,7 +261,8 @@ class Group(Blocking[AsyncGroup[V]]):
         Args:
             data: What the other members see, in the client's `values` format.
             member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire. If it is still alive, it rejoins once the id is free.
+                process need not wait for its old lease to expire. If the replaced member is still alive, it rejoins
+                once the id is free.
         """
         member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
         member.acquire()
@@ -281,8 +282,8 @@ class Group(Blocking[AsyncGroup[V]]):
     def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
 
-        After a thread or task has joined through this object, its first wait looks at every moment since the join. A
-        barrier thus opens for all who were there together, even if some have left before the others look.
+        After a thread or task has joined through this object, its first wait checks every revision since the join. A
+        barrier thus opens for all members that were present together, even if some leave before the others wait.
 
         Args:
             timeout: How long to wait: 0 not at all, and None without limit. The cluster gets at least 1 s to answer.

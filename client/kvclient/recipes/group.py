@@ -47,7 +47,12 @@ def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] 
 
 
 def _data_by_id(members: list[KeyValue[V]]) -> dict[str, V]:
-    return {kv.key.rpartition(b"/")[2].decode(errors="backslashreplace"): kv.value for kv in members}
+    return {_member_id_of(kv.key): kv.value for kv in members}
+
+
+def _member_id_of(key: bytes) -> str:
+    _, _, member_id = key.rpartition(b"/")
+    return member_id.decode(errors="backslashreplace")
 
 
 class AsyncGroup(Generic[V]):
@@ -74,7 +79,8 @@ class AsyncGroup(Generic[V]):
         Args:
             data: What the other members see, in the client's `values` format.
             member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire. If it is still alive, it rejoins once the id is free.
+                process need not wait for its old lease to expire. If the replaced member is still alive, it rejoins
+                once the id is free.
         """
         if member_id and "/" in member_id:
             raise ValueError(f"the member id {member_id!r} contains '/', which separates the names of nested groups")
@@ -85,7 +91,8 @@ class AsyncGroup(Generic[V]):
 
         A key without a lease, or with data that the `values` format rejects, is left out and logged as a warning.
         """
-        self._listed.replace(await self._connections.run(calls.range_(self._range), self._timeout_s))
+        found = await self._connections.run(calls.range_(self._range), self._timeout_s)
+        self._listed.replace(found)
         return _data_by_id(self._listed.by_arrival())
 
     def watch(self) -> AsyncObserver[dict[str, V]]:
@@ -96,8 +103,8 @@ class AsyncGroup(Generic[V]):
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
 
-        After a thread or task has joined through this object, its first wait looks at every moment since the join. A
-        barrier thus opens for all who were there together, even if some have left before the others look.
+        After a thread or task has joined through this object, its first wait checks every revision since the join. A
+        barrier thus opens for all members that were present together, even if some leave before the others wait.
 
         Args:
             timeout: How long to wait: 0 not at all, and None without limit. The cluster gets at least 1 s to answer.
@@ -111,12 +118,14 @@ class AsyncGroup(Generic[V]):
         arrival = next((member for member, owner in self._arrivals.items() if owner == caller), None)
         since = 0 if arrival is None else arrival._joined_revision
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
+        limit_s = None if timeout_s is None else request_timeout_s(timeout_s)
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if timeout_s is None else request_timeout_s(timeout_s)):
+                async with asyncio.timeout(limit_s):
                     await _follow_until(informer, count, since=since, timeout_s=timeout_s)
         finally:
             await informer.close()
+
         members = _data_by_id(informer.entries.by_arrival())
         if not informer.listed_revision:
             raise self._timeout_error(f"could not be listed within {timeout_s} s; check that the cluster is reachable")
@@ -133,7 +142,7 @@ class AsyncGroup(Generic[V]):
 
 
 async def _follow_until(informer: Informer[Any], count: int, *, since: int, timeout_s: float | None) -> None:
-    """Advance from the revision `since`, or for 0 from the latest, to the first one that has `count` entries."""
+    """Advance to the first revision that has `count` entries. Start at `since`, where 0 means the latest revision."""
     try:
         await informer.load(since)
     except OutOfRange:  # a compaction or a restore has discarded that revision
@@ -159,7 +168,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._member_id = member_id
         self._key = group._range.key + member_id.encode()
         self._data = data
-        self._joined_revision = self._written_revision = 0  # of the first and the latest put of its key
+        self._joined_revision = 0  # the revision of the first put of the member's key
+        self._written_revision = 0  # the revision of the latest put
         self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
         self._reminder = Reminder("join() was never awaited or entered, so this client did not join the group")
 
@@ -195,14 +205,16 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._connections.check_loop()
         if self._require_keep_alive().is_inherited or self._rejoiner is None:
             return True
-        return bool((await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout)))[0])
+        done, _ = await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout))
+        return bool(done)
 
     async def _start(self, use: Use) -> None:
         self._reminder.dismiss()
         keep_alive = await self._start_lease()
         call = calls.put(self._key, self._data, keep_alive.lease_id)
         result = await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)
-        self._joined_revision = self._written_revision = result.revision
+        self._joined_revision = result.revision
+        self._written_revision = result.revision
         keep_alive.follow(self._key)
         self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
         self._group._arrivals[self] = use.caller
@@ -242,14 +254,17 @@ class AsyncGroupMember(AsyncLeaseHolder):
         keep_alive = self._require_keep_alive()
         if keep_alive.is_lost:
             with suppress(RequestRejected, ClusterChanged):  # a new lease may do better
-                self._keep_alive = await keep_alive.recover() or keep_alive
+                recovered = await keep_alive.recover()
+                self._keep_alive = recovered or keep_alive
 
     async def _restore_key(self, kv: KeyValue | None) -> bool:
         """Attach the key to the present lease. Return False if the key has changed since it was read as `kv`."""
         if kv is not None and kv.lease == self.lease_id:  # a put would only disturb every watcher
             self._written_revision = kv.mod_revision
             return True
-        is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
+
+        read_revision = kv.mod_revision if kv else 0
+        is_unchanged = Compare.mod(self._key) == read_revision
         txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
         result = await self._connections.run_unary(calls.transaction(txn), self._timeout_s)
         if result.succeeded:
@@ -257,14 +272,18 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return result.succeeded
 
     async def _wait_until_id_is_free(self, own_leases: set[int]) -> KeyValue | None:
-        """Wait while a newer member has this one's key. Return what is left of the key, for this one to replace."""
+        """Wait while a newer member uses the same id. Return the key's version to replace, or None if it is absent."""
         key_range = single_key(self._key)
         while True:
             found = await self._connections.run_unary(calls.range_(key_range), self._timeout_s)
             kv = next(iter(found), None)
-            # A key without a lease was edited by hand, and an older one has come back with a backup.
-            if kv is None or kv.lease in {0, *own_leases} or kv.mod_revision <= self._written_revision:
+            if kv is None:
+                return None
+            was_edited_by_hand = not kv.lease
+            is_older = kv.mod_revision <= self._written_revision  # as after a restore from a backup
+            if kv.lease in own_leases or was_edited_by_hand or is_older:
                 return kv
+
             logger.warning("another member has taken the id %s; waiting until it leaves", to_printable(self._key))
             await self._require_keep_alive().stop(self._timeout_s)
             cursor = WatchCursor(key_range, start_revision=found.revision + 1, prev_kv=False)
@@ -276,7 +295,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     async def _release(self) -> None:
         self._group._arrivals.pop(self, None)
-        rejoiner, self._rejoiner = self._rejoiner, None
+        rejoiner = self._rejoiner
+        self._rejoiner = None
         if rejoiner is not None and self._connections.is_running(rejoiner):
             rejoiner.cancel()
         await super()._release()

@@ -45,8 +45,12 @@ class MirrorSnapshot(Mapping[str, V]):
         self.revision = revision
 
     def __getitem__(self, key: Text) -> V:
-        if (kv := self._good.get(name := to_name(key))) is None:
-            raise copy(self._errors[name]) if name in self._errors else KeyError(key)
+        name = to_name(key)
+        kv = self._good.get(name)
+        if kv is None:
+            if name in self._errors:
+                raise copy(self._errors[name])
+            raise KeyError(key)
         return decode_value(self._codec, kv.key, kv.value, kv.lease)  # each reader gets an object of its own
 
     def __contains__(self, key: Any) -> bool:
@@ -69,7 +73,7 @@ class MirrorUpdater(Generic[V]):
 
     Attributes:
         snapshot: The contents; None until they are first listed.
-        confirmed_at: A time such that `snapshot` has every write that completed earlier.
+        confirmed_at: A time on `clock`. `snapshot` has every write that completed before that time.
     """
 
     def __init__(
@@ -79,7 +83,8 @@ class MirrorUpdater(Generic[V]):
             raise ValueError(f"check_interval must be a positive number of seconds, not {interval_s}")
         self.snapshot: MirrorSnapshot[V] | None = None
         self.confirmed_at = -math.inf
-        self.informer = Informer(connections, Entries(prefix, partial(_require_decodable, values)), timeout_s)
+        entries = Entries(prefix, partial(_require_decodable, values))
+        self.informer = Informer(connections, entries, timeout_s)
         self._codec = values
         self._connections = connections
         self._interval_s = interval_s
@@ -90,11 +95,13 @@ class MirrorUpdater(Generic[V]):
     @property
     def needs_start(self) -> bool:
         """Whether the mirror is open but not being updated: it is new, or was inherited through a fork."""
-        return not (self.informer.is_closed or (self._tasks and self._connections.is_running(self._tasks[0])))
+        if self.informer.is_closed:
+            return False
+        return not self._tasks or not self._connections.is_running(self._tasks[0])
 
     @property
     def is_starting(self) -> bool:
-        """Whether a reader should wait for `start`, because the contents are missing or of any age."""
+        """Whether a reader should wait for `start`, because the contents are missing or may be arbitrarily old."""
         reset_clients_if_forked()
         return self.needs_start or self._connections.is_running(self._catching_up)
 
@@ -117,8 +124,9 @@ class MirrorUpdater(Generic[V]):
     def resume(self) -> None:
         """Start the background tasks unless they are running."""
         if self.needs_start:
-            self.informer.watch_after(self.informer.watch.revision)  # the old one may belong to a closed event loop
-            steps = partial(self.informer.advance, coalesce=True), self._confirm
+            self.informer.watch_after(self.informer.watch.revision)  # the old watch may belong to a closed event loop
+            apply_events = partial(self.informer.advance, coalesce=True)
+            steps = (apply_events, self._confirm)
             try:
                 if self._tasks:  # they have stopped, and nobody knows for how long
                     self._catching_up = self._connections.spawn(self._catch_up())
@@ -130,7 +138,8 @@ class MirrorUpdater(Generic[V]):
         """Stop the background tasks."""
         self._connections.check_loop()
         self.informer.is_closed = True
-        running = [task for task in (*self._tasks, self._catching_up) if task and self._connections.is_running(task)]
+        tasks = [*self._tasks, self._catching_up]
+        running = [task for task in tasks if task and self._connections.is_running(task)]
         for task in running:
             task.cancel()
         if running:
@@ -142,6 +151,7 @@ class MirrorUpdater(Generic[V]):
         lookup_timeout_s = min(self.informer.timeout_s, request_timeout_s(timeout_s))
         revision = await to_revision(self._connections, revision, lookup_timeout_s)
         await self.start()
+
         deadline = math.inf if timeout_s is None else clock() + timeout_s
         while self.snapshot is None or self.snapshot.revision < revision:
             if self.informer.is_closed or clock() >= deadline:
@@ -178,7 +188,10 @@ class MirrorUpdater(Generic[V]):
                     await self.informer.back_off(error)
 
     async def _confirm(self) -> None:
-        """When the next check is due, see the watch reach the store's revision, or else have the keys listed again."""
+        """Wait until the next check is due, and confirm that the watch reaches the store's revision.
+
+        If the watch stalls or the cluster was restored, close the watch, which makes the informer list the keys again.
+        """
         informer = self.informer
         pause_s = min(self._interval_s, _PROGRESS_INTERVAL_S)
         self._checked_at = max(self._checked_at, informer.confirmed_at)  # a listing counts as a check
@@ -187,14 +200,17 @@ class MirrorUpdater(Generic[V]):
         # In an outage, one failed check has set `error`. It is enough that the watch keeps trying.
         while informer.error and informer.watch._is_reconnecting:  # noqa: ASYNC110, SLF001
             await asyncio.sleep(CALLER_PATIENCE_S)
+
         watch = informer.watch
         cluster_id = informer.cluster_id
         reached = watch.revision
         revision, self._checked_at = await self._read_revision()
         is_restored = revision < reached or cluster_id != self._connections.context.cluster.id
+
         advanced_at = clock()
         while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:
-            if (reached := watch.revision) >= revision:
+            reached = watch.revision
+            if reached >= revision:
                 informer.confirmed_at = self._checked_at
                 informer.error = None
                 return
@@ -212,9 +228,11 @@ class MirrorUpdater(Generic[V]):
         is_overtaken = shared.revision < informer.watch.revision  # only a new read can tell that from a restore
         if is_recent and not is_overtaken and informer.error is None:
             return shared
+
         requested_at = clock()
         # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
-        call = calls.range_(single_key(prefix_range(informer.entries.prefix).key), count_only=True)
+        first_key = prefix_range(informer.entries.prefix).key
+        call = calls.range_(single_key(first_key), count_only=True)
         found = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
         return RevisionRead(found.revision, requested_at)
 
@@ -258,11 +276,15 @@ class MirrorBase(Mapping[str, V]):
 
     @property
     def error(self) -> KvError | UndecodableValue | None:
-        """Why the mirror is failing to update itself, or else a key's value, or None. It keeps trying."""
+        """The error that keeps the mirror from updating, else the error of an undecodable value, else None.
+
+        The mirror keeps trying after either.
+        """
         if self._updater.snapshot is None:
             return None
-        bad_values = self.snapshot()._errors.values()  # noqa: SLF001
-        return self._updater.error or cast("UndecodableValue | None", next(iter(bad_values), None))
+        value_errors = self.snapshot()._errors.values()  # noqa: SLF001
+        first_value_error = next(iter(value_errors), None)
+        return self._updater.error or cast("UndecodableValue | None", first_value_error)
 
     def __getitem__(self, key: Text) -> V:
         return self.snapshot()[key]

@@ -177,7 +177,8 @@ class MemoryAcceptorLog(AcceptorLog):
         self._disk.high_water.write(self._index.high_water_mark(self._meta.identity))
 
     def _store(self, meta: LogMetadata) -> None:
-        self._meta = self._disk.meta = meta
+        self._meta = meta
+        self._disk.meta = meta
 
     def _store_peer_sequences(self) -> None:
         if self._has_unstored_peer_sequences:

@@ -464,7 +464,7 @@ class Archiver(Collector):
         verified = Planner(self._location.url, [file for file in usable if file in verdicts], manifest)
         span = verified.spans[-1] if verified.spans else None
         is_whole = span is not None and not span.missing
-        missing_segments = [each.missing for each in planner.spans if each.missing]
+        missing_segments = [span.missing for span in planner.spans if span.missing]
         return Report(
             span=span,
             is_whole=is_whole,
@@ -552,7 +552,8 @@ class Archiver(Collector):
         longest step does not count at all.
         """
         limit_ms = self._base_interval_ms
-        age_ms = longest_ms = 0.0
+        age_ms = 0.0
+        longest_ms = 0.0
         for later, base in pairwise([*bases[-1:], *reversed(bases)]):
             step_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
             age_ms += step_ms

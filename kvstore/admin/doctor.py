@@ -63,7 +63,7 @@ class NodeReport:
         """The impairments that the node's metrics report."""
         samples = [sample for sample in self.samples if sample.name == "kvstore_impaired"]
         active = {sample.labels["reason"] for sample in samples if sample.value}
-        return tuple(each for each in Impairment if each.name.lower() in active)
+        return tuple(impairment for impairment in Impairment if impairment.name.lower() in active)
 
 
 def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float) -> NodeReport:

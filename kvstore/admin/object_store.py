@@ -186,7 +186,7 @@ class Location:
             return True
         if getattr(error, "errno", None) in _REFUSAL_ERRNOS:
             return True
-        return any(type(each).__name__ in _REFUSAL_NAMES for each in (error, error.__context__))
+        return any(type(exception).__name__ in _REFUSAL_NAMES for exception in (error, error.__context__))
 
     @contextmanager
     def _errors(self, name: str, *, copy: Path | None = None) -> Iterator[None]:

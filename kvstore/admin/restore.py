@@ -200,7 +200,7 @@ def _refuse_prerelease_state(connection: sqlite3.Connection, backup: Path) -> No
 
 def _check_cluster_version(store: Store) -> None:
     """Refuse the data of a later release. A restore drops the configurations, so no node could notice afterwards."""
-    versions = [ClusterConfiguration.of(each.configuration).version for each in load_configurations(store)]
+    versions = [ClusterConfiguration.of(stored.configuration).version for stored in load_configurations(store)]
     version = max(versions, default=0)
     if version > LATEST_CLUSTER_VERSION:
         raise AdminError(

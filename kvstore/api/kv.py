@@ -33,7 +33,8 @@ _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
 class KvService(Pipeline):
     """Handlers of `etcdserverpb.KV`."""
 
-    put = delete_range = Pipeline.write_one
+    put = Pipeline.write_one
+    delete_range = Pipeline.write_one
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
         """Read a key or a range of keys."""

@@ -46,7 +46,8 @@ _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
 class LeaseService(Pipeline):
     """Handlers of `etcdserverpb.Lease`."""
 
-    grant = revoke = Pipeline.write_one
+    grant = Pipeline.write_one
+    revoke = Pipeline.write_one
 
     @cached_property
     def _loop_detectors(self) -> "WeakKeyDictionary[Account, _RenewalLoopDetector]":

@@ -335,7 +335,9 @@ class Pipeline(Service):
         """
         if self._backend.cannot_apply:
             raise CannotApply(self._backend.cannot_apply)
-        count = size_bytes = read_units = 0
+        count = 0
+        size_bytes = 0
+        read_units = 0
         for write in writes:
             count += write.request.count
             size_bytes += write.request.size_bytes

@@ -186,9 +186,9 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             remedy = "resolve any findings below, then run this command again"
             findings = [Finding(f"cannot list the members: {error}", remedy), *diagnose(nodes, members)]
 
-        report = "\n".join(f"{each.problem}\n  remedy: {each.remedy}" for each in findings)
+        report = "\n".join(f"{finding.problem}\n  remedy: {finding.remedy}" for finding in findings)
         click.echo(report or "no problems found")
-        if any(each.is_about_space for each in findings):
+        if any(finding.is_about_space for finding in findings):
             click.echo(describe_largest_prefixes(client))
 
     if bundle:

@@ -128,6 +128,7 @@ def read_config_file(path: Path) -> dict[str, str]:
 
 
 def _flag_value(flag: str, value: object) -> str:
+    """Convert a YAML value to the text that `flag` takes on the command line, or to "" if it is unset."""
     match value:
         case None:
             return ""

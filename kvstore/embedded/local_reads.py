@@ -254,7 +254,8 @@ class EmbeddedReads:
         if cache is None or not cache.table.is_published():
             cache = self._cache = self._search()
         if self._is_closed:  # perhaps meanwhile, by another thread
-            cache = self._cache = None
+            cache = None
+            self._cache = None
         return cache
 
     def _search(self) -> _Cache | None:

@@ -46,7 +46,8 @@ class CatchUpScheduler:
     def start_request(self, *, learned_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
         """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
         if learned_end >= self.peers_decided_end or not peers:
-            self.retry_at = self._page_start = None
+            self.retry_at = None
+            self._page_start = None
             self._round_trip_s = 0.0
             self._reset_window()
             return None
@@ -83,7 +84,8 @@ class CatchUpScheduler:
             self._round_trip_s = now - self._asked_at[sender]
             self.window.add_sample(sum([size_of(entry.value) for entry in entries]), self._round_trip_s)
             self._empty_responses = 0
-            self.retry_at = self._page_start = None
+            self.retry_at = None
+            self._page_start = None
         elif not entries and self._page_start is not None and sender == self._source:
             self._page_start = None
             self._rotate_source(peers)

@@ -56,7 +56,9 @@ class AcceptFlow:
 
     def __init__(self, config: PaxosConfig) -> None:
         self._window = Window(config, bytes_max=_ACCEPT_WINDOW_BYTES_MAX)
-        self._sent_bytes = self._marked_bytes = self._delivered_bytes = 0
+        self._sent_bytes = 0
+        self._marked_bytes = 0
+        self._delivered_bytes = 0
         self._marks: deque[_Mark] = deque()
 
     def try_send(self, size_bytes: int) -> bool:

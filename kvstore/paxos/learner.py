@@ -197,7 +197,9 @@ class Learner:
             effects.proposals_lost += [proposal_id for proposal_id, _ in self._proposals.pop(slot)]
         effects.proposals_lost += [d.proposal_id for d in effects.decided if d.proposal_id is not None]
         effects.decided.clear()
-        self.decided_end = self.first_cached_slot = self._snapshot_end = decided_end
+        self.decided_end = decided_end
+        self.first_cached_slot = decided_end
+        self._snapshot_end = decided_end
         self._cached_bytes = 0
         self.configurations = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._config.reconfig_delay_slots

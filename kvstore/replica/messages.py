@@ -31,7 +31,7 @@ class ForwardRejected:
 class ReadIndex:
     """A request for a read index. The follower may serve its pending reads once it has applied all lower slots.
 
-    `promised` is the ballot that the follower had promised once those reads had arrived. The leader counts it like
+    `promised` is the follower's promised ballot, as of a time after those reads arrived. The leader counts it like
     a reply to a heartbeat.
     """
 
@@ -83,7 +83,8 @@ class ChangeRequest:
     `epoch` is the sequence number of the member list that the sender knew when it first sent the request. The leader
     remembers only the ids of recent changes, so it refuses a request whose epoch is too old to rule out a duplicate.
 
-    Only the leader of `ballot` may act on this copy. `is_inherited` says that an earlier leader was asked too.
+    Only the leader of `ballot` may act on this message. When the leader changes, the sender repeats the request with
+    the new ballot, and sets `is_inherited` to say that an earlier leader may have proposed the change.
     """
 
     change_id: str

@@ -48,7 +48,7 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
             "voters": sorted(map(node_id_of, node.configuration().voters)),
             "connected": sorted(node_id_of(AcceptorId(peer)) for peer in status.connected),
         }
-        if status.leader is None and not config.name:  # `kvstore-etcd` has no --peer-addresses
+        if status.leader is None and not config.uses_etcd_flags:  # `kvstore-etcd` has no --peer-addresses
             fields["remedy"] = f"start the other voters; {_advise_on_moved_members(config, node.configuration())}"
         logger.info("not ready", extra=fields)
         timer = loop.call_later(_WAITING_REPORT_S, report)
@@ -170,7 +170,7 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
 
 
 def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfiguration, listed: str) -> None:
-    if config.name:
+    if config.uses_etcd_flags:
         remedy = "if it has moved, run 'etcdctl member update'"
     elif len(configuration.members) == 1:
         remedy = f"if it has moved, restart it with --advertise-peer {config.listen_peer}"

@@ -331,6 +331,11 @@ class ServerConfig:
     cluster_token: str = ""  # must be equal on all nodes
 
     @property
+    def uses_etcd_flags(self) -> bool:
+        """Whether the node was started by `kvstore-etcd`, the only program that gives it a name."""
+        return bool(self.name)
+
+    @property
     def advertise_peer(self) -> Address:
         """This node's peer address, with a wildcard host replaced by an address of this machine."""
         own = (self.peers | self.peer_addresses)[self.node_id]

@@ -51,7 +51,7 @@ def _check_port(config: ServerConfig, address: Address, *, flag: str) -> None:
 def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
     """Propose a free client port, if another port would help."""
     host = config.listen_client.host
-    if config.name:  # `kvstore-etcd` has no --listen-client
+    if config.uses_etcd_flags:  # `kvstore-etcd` has no --listen-client
         return ()
     if check_bind(f"{host}:0"):  # no port of this host can be bound
         return ()

@@ -150,7 +150,7 @@ def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstra
         restored_from=describe_restored_backup(storage.connection),
         identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         auto_join=config.auto_join,
-        peers_flag="--initial-cluster" if config.name else "--peers",  # only `kvstore-etcd` names its node
+        peers_flag="--initial-cluster" if config.uses_etcd_flags else "--peers",
     )
 
 

@@ -186,11 +186,11 @@ def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
         # A backlogged replica has so many decided slots left to apply that it accepts no further proposals.
         is_voting = has_leader and not is_learner and not node.replica.is_backlogged
 
-    states = {each.value: each is state for each in NodeState}
+    states = {candidate.value: candidate is state for candidate in NodeState}
     yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
 
     active = () if node is None else node.health.impairments
-    impairments = {each.name.lower(): each in active for each in Impairment if each is not Impairment.NONE}
+    impairments = {kind.name.lower(): kind in active for kind in Impairment if kind is not Impairment.NONE}
     yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
     yield from _gauges(
         ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),

@@ -160,7 +160,8 @@ class Node(ClientRequests):
         self._awaits_promotion = self.status().is_learner
 
         self._timer: asyncio.TimerHandle | None = None
-        self._deadline = self._timer_deadline = math.inf
+        self._deadline = math.inf
+        self._timer_deadline = math.inf
         self._notified_applied_end = replica.store.applied_end
         self._stopping = False
 
@@ -297,7 +298,7 @@ class Node(ClientRequests):
 
     def _report_nospace_alarm(self) -> None:
         had_alarm = self._has_nospace_alarm
-        self._has_nospace_alarm = any(each.alarm == NOSPACE for each in self.store.alarms.all())
+        self._has_nospace_alarm = any(raised.alarm == NOSPACE for raised in self.store.alarms.all())
         if self._has_nospace_alarm == had_alarm:
             return
         if had_alarm:

@@ -6,6 +6,8 @@ as it takes. Every step can be interrupted, and the next start with the same set
 With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
 A member that has discarded its corrupt log never bootstraps: it must rejoin its cluster.
+
+The *seeds* of a joining node are the peer addresses to which it first sends its request to join.
 """
 
 import asyncio
@@ -67,7 +69,7 @@ _FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0  # by default, a resolver sends a query
 _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0
 STRAGGLER_WAIT_S: Final = 1.0
-"""How long a start waits for nodes that it can do without. They may be lost, and so may their names."""
+"""How long a starting node waits for peers that it can do without. They may be gone, or their names may not resolve."""
 
 QUORUM_ADVICE: Final = (
     "A replacement needs a quorum of the old members. If a majority has lost its data, stop all nodes, run "
@@ -102,7 +104,7 @@ def membership_error(configuration: ClusterConfiguration, acceptor_id: AcceptorI
 
 
 def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
-    """Return the error for a node that `needs_data` and has none."""
+    """Return the error for an empty data directory on a node that may have belonged to a cluster."""
     return ClusterMismatch(
         f"{config.data_dir} holds no data, and a node with a peer address may have belonged to a cluster. If it has "
         "lost its data, add --replace and --join with a client endpoint of that cluster. To create a new cluster, give "
@@ -126,12 +128,12 @@ def check_may_found(config: ServerConfig) -> None:
 
     given = (config.peer_addresses.get(config.node_id, entry), *listeners)
     specific = [address for address in given if address.host != entry.host and not is_wildcard(address.host)]
-    own = specific[0] if specific else None
-    etcd_scheme = config.peer_scheme if config.name else ""
-    remedy = remedy_for_shared_name(shared, config.node_id, own, etcd_scheme=etcd_scheme)
+    own_address = specific[0] if specific else None
+    etcd_scheme = config.peer_scheme if config.uses_etcd_flags else ""
+    remedy = remedy_for_shared_name(shared, config.node_id, own_address, etcd_scheme=etcd_scheme)
     remedies = [remedy] if remedy else []
 
-    flag = "--initial-cluster" if config.name else "--peers"
+    flag = "--initial-cluster" if config.uses_etcd_flags else "--peers"
     hosts = ", ".join(address.host for address in shared)
     raise ClusterMismatch(
         f"{flag} lists only {entry}, but this node does not listen on all "
@@ -186,7 +188,7 @@ class Startup:
         config = self._config
         await run_in_own_thread(check_may_found, config)
         advice = await run_in_own_thread(describe_peer_listener, config)
-        is_kv_server = not (config.name or config.embedded_socket)
+        is_kv_server = not (config.uses_etcd_flags or config.embedded_socket)
 
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
@@ -264,15 +266,15 @@ class Startup:
 
         # The nodes listed in the flags need not answer, because they may have been removed long ago.
         responses = await _list_members(self._client_connector, self._config.join)
-        found = [f"{response.header.cluster_id:016x}" for response in responses]
-        known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
-        unknown = [address for address in self._other_peers() if address not in known]
-        replies = await _describe_cluster(self._connector, unknown)
-        found += [reply.cluster_id.hex() for reply in replies.values()]
-        if found and cluster.cluster_id.hex() not in found:
+        cluster_ids = [f"{response.header.cluster_id:016x}" for response in responses]
+        member_addresses = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
+        other_addresses = [address for address in self._other_peers() if address not in member_addresses]
+        replies = await _describe_cluster(self._connector, other_addresses)
+        cluster_ids += [reply.cluster_id.hex() for reply in replies.values()]
+        if cluster_ids and cluster.cluster_id.hex() not in cluster_ids:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
-                f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {found[0]}; "
+                f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {cluster_ids[0]}; "
                 "correct the flags, or join with an empty directory"
             )
 
@@ -305,23 +307,25 @@ class Startup:
         # A node may keep its old list after `kv-admin force-new-cluster`, which draws the cluster id at random, or if
         # it uses etcd's flags, as in etcd. An embedded node may not, because nobody would read the warning in its log.
         was_forced = cluster.cluster_id != derive_cluster_id(cluster.storage_ids)
-        may_keep_list = (was_forced or bool(config.name)) and not config.embedded_socket
-        if size > 1 or may_keep_list or config.peers.keys() <= past_and_present:
+        may_keep_list = (was_forced or config.uses_etcd_flags) and not config.embedded_socket
+        lists_only_known_nodes = config.peers.keys() <= past_and_present
+        if size > 1 or may_keep_list or lists_only_known_nodes:
             reason = f"{problem}. It applies only to an empty directory: remove the extra entries, and add nodes with"
             logger.warning("ignoring --peers", extra={"reason": f"{reason} --join"})
             return
 
-        grow: dict[str, str | int] = {"auto_join": True}
+        settings_to_grow: dict[str, str | int] = {"auto_join": True}
         if not config.data_dir.is_absolute():
-            grow["data_dir"] = str(config.data_dir.absolute())
+            settings_to_grow["data_dir"] = str(config.data_dir.absolute())
         if configuration.addresses[self._log.acceptor_id] != str(config.advertise_peer):
-            grow["advertise_peer"] = str(config.advertise_peer)
+            settings_to_grow["advertise_peer"] = str(config.advertise_peer)
+
         names = (f"{config.data_dir}.old{number or ''}" for number in itertools.count())
         unused_name = next(name for name in names if not os.path.lexists(name))
         set_aside = ("mv", str(config.data_dir), unused_name)
         raise ClusterMismatch(
             f"{problem}, so its writes would not be replicated",
-            Remedy("To keep its data and grow (the other nodes must then join it)", grow),
+            Remedy("To keep its data and grow (the other nodes must then join it)", settings_to_grow),
             Remedy("To start afresh without its data", {}, first=set_aside),
         )
 
@@ -331,7 +335,7 @@ class Startup:
         is_restored = self._store.applied_end > 0 and not self._store.configurations()
         if is_restored and not must_rejoin(self._log):
             remedy = "the same --peers, and neither --join nor --replace"
-            if config.name:
+            if config.uses_etcd_flags:
                 remedy = "the same --initial-cluster, and --initial-cluster-state new"
             raise ClusterMismatch(
                 f"{config.data_dir} was restored from a backup, so it cannot join a cluster. To start the restored "
@@ -539,7 +543,7 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
 
 
 async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:
-    """Return the answers by address, in order of arrival. After the first, the others have `STRAGGLER_WAIT_S`."""
+    """Return the answers by address, in order of arrival. Wait at most `STRAGGLER_WAIT_S` after the first answer."""
     answers: dict[str, T] = {}
 
     async def collect(address: str) -> None:
@@ -554,7 +558,7 @@ async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any,
             if answers:
                 done, _ = await asyncio.wait(tasks, timeout=STRAGGLER_WAIT_S)
                 for task in done:
-                    task.result()
+                    task.result()  # raises the task's exception, if any
                 break
     finally:
         for task in tasks:

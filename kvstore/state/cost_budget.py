@@ -95,7 +95,10 @@ class CostBudget:
         self._slot_points += min(self._points, _POINTS_MAX)
         self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
         self._slot_response_bytes += self._actual_response_bytes
-        self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
+        self._points = 0
+        self._read_bytes = 0
+        self._response_bytes = 0
+        self._actual_response_bytes = 0
 
     def take_work(self) -> int:
         """Remove and return the whole units of `work`."""

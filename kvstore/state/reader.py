@@ -332,7 +332,8 @@ class StoreReader:
 
     def observe_rows(self, observer: Callable[[bytes, int], None]) -> None:
         """Call `observer`, in place of any earlier one, with the key and id of each new row before it can be read."""
-        self._row_observer = self._rows.observer = observer
+        self._row_observer = observer
+        self._rows.observer = observer
 
     def is_unchanged_until_compaction(self, key: bytes, *, since: int) -> bool:
         """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""

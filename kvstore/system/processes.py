@@ -82,17 +82,17 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
 
 def import_environment() -> dict[str, str]:
     """Return the variables with which `KV_SERVER` finds the same modules as this process."""
-    home = str(Path(__file__).parents[2])
-    cwd = home
+    package_root = str(Path(__file__).parents[2])
+    cwd = package_root
     with suppress(FileNotFoundError):  # the working directory has been deleted
         cwd = os.getcwd()
     paths = [os.path.normpath(os.path.join(cwd, entry)) for entry in sys.path if isinstance(entry, str)]
 
     # The application's own modules come last, so that none hides a module that only the node imports.
     script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
-    own = {os.path.dirname(os.path.join(cwd, script)), cwd} - {home}
-    distinct_paths = dict.fromkeys([*paths, home])
-    paths = sorted(distinct_paths, key=lambda path: path in own)
+    application_paths = {os.path.dirname(os.path.join(cwd, script)), cwd} - {package_root}
+    distinct_paths = dict.fromkeys([*paths, package_root])
+    paths = sorted(distinct_paths, key=lambda path: path in application_paths)  # False sorts first
 
     environment = {"PYTHONPATH": os.pathsep.join(paths)}
     if sys.flags.no_user_site:

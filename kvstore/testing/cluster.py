@@ -43,7 +43,7 @@ class TestCluster(Cluster):
 
     def __init__(self, data_dir: Path | None = None, *, nodes: int = 3, secure: bool = False, **settings: Any) -> None:
         self._is_temporary = data_dir is None
-        self._is_new = True
+        self._is_first_start = True
         data_dir = data_dir or Path(tempfile.gettempdir(), f"kv-cluster-{secrets.token_hex(8)}")
         super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
         self._common_settings = {"election_timeout_ms": 5000} | settings
@@ -68,10 +68,10 @@ class TestCluster(Cluster):
         }
 
     def start(self) -> None:
-        """Start all nodes, and wait until they have settled."""
+        """Start all nodes, and wait until they serve clients and follow the same leader."""
         if self._cleanup is not None:
             raise ClusterError("the cluster is already running")
-        if self._is_new and self.data_dir.exists() and any(self.data_dir.iterdir()):
+        if self._is_first_start and self.data_dir.exists() and any(self.data_dir.iterdir()):
             raise ClusterError(f"{self.data_dir} is not empty: a new cluster needs a directory of its own")
         with ExitStack() as cleanup:
             self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=not self._is_temporary)
@@ -80,7 +80,7 @@ class TestCluster(Cluster):
             self._launch(cleanup)
             self.wait_settled()
             self._cleanup = cleanup.pop_all()
-            self._is_new = False
+            self._is_first_start = False
 
     def __enter__(self) -> Self:
         self.start()

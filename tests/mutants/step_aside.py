@@ -83,7 +83,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "leaves the batches in flight out of the quota",
-        Edit(Quota._added_bytes, "for each in unapplied", "for each in ()"),
+        Edit(Quota._added_bytes, "for pending in unapplied", "for pending in ()"),
         test="tests/replica/storage/test_quota.py::test_batches_in_flight_count_toward_the_quota",
     ),
     Mutant(

@@ -23,7 +23,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "takes a paused process for a vanished host",
-        Edit(HostMonitor.poll, "self._silent_polls = self._unanswered = 0", "self._silent_polls = 0"),
+        Edit(HostMonitor.poll, "self._unanswered = 0", "pass"),
         test=f"{_RULES}::test_any_answer_restarts_the_count_of_probes",
     ),
     Mutant(

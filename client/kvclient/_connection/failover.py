@@ -53,18 +53,18 @@ class Step(enum.Enum):
 
 def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s: float) -> Step:
     """Decide what follows a failure, given whether every endpoint has failed and how much time is left to retry."""
-    retry = Step.RETRY if left_s >= BACKOFF_INITIAL_S else Step.TIME_OUT
+    retry_or_time_out = Step.RETRY if left_s >= BACKOFF_INITIAL_S else Step.TIME_OUT
     if failure.cause is Cause.CLIENT_CLOSED or is_access_denied(failure):
         return Step.FAIL
     if request is Request.STREAM:  # even after a rejection: this server may be overloaded or outdated
-        return retry
+        return retry_or_time_out
     if is_rejection(failure):
         return Step.FAIL
     if request.is_write and leaves_write_in_doubt(failure):
-        return retry if request is Request.IDEMPOTENT_WRITE else Step.FAIL
+        return retry_or_time_out if request is Request.IDEMPOTENT_WRITE else Step.FAIL
     if has_tried_all and failure.code not in CONNECTION_FAILURES:  # waiting does not mend a server's error
         return Step.FAIL
-    return retry
+    return retry_or_time_out
 
 
 class Failover:
@@ -76,7 +76,7 @@ class Failover:
         self._rng = rng
         self._failure_count = 0
         self._most_informative: Failure | None = None
-        self._doubt: Failure | None = None  # the failure of the latest attempt that may have been applied
+        self._in_doubt_failure: Failure | None = None  # from the latest attempt that may have been applied
 
     @property
     def endpoint(self) -> str:
@@ -94,7 +94,7 @@ class Failover:
         self.move_to(endpoint)
 
     def move_to(self, endpoint: str) -> None:
-        """Make `endpoint` the next to try, unless it is only a leader's advertised address."""
+        """Make `endpoint` the next to try, if it is in the list. A leader's advertised address may not be."""
         if endpoint in self._endpoints:
             self._index = self._endpoints.index(endpoint)
 
@@ -103,19 +103,21 @@ class Failover:
     ) -> float:
         """Return the seconds to wait before trying `endpoint`, or raise the `KvError` that ends the request.
 
-        `patience_s` is the longest wait, or None if a caller is waiting for the request.
+        Args:
+            left_s: The time that is left for retries.
+            patience_s: The upper limit on the backoff. The default is short, to suit a caller that is waiting.
         """
         self._failure_count += 1
         self._most_informative = more_informative_failure(self._most_informative, failure)
         if request.is_write:
             left_s -= WRITE_RETRY_MARGIN_S
             if leaves_write_in_doubt(failure):
-                self._doubt = failure
+                self._in_doubt_failure = failure
 
         rounds = self._failure_count // len(self._endpoints)
         step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
         if step is Step.FAIL and is_rejection(failure):  # the endpoint works, so the next request starts there too
-            if self._doubt and failure.new_cluster_id:
+            if self._in_doubt_failure and failure.new_cluster_id:
                 raise failure.as_error(ClusterChangedUnknownOutcome)
             raise to_error(failure)
 
@@ -126,6 +128,6 @@ class Failover:
                 return 0.0
             backoff_s = backoff_delay_s(self._rng, rounds - 1, patience_s or CALLER_PATIENCE_S)
             return min(backoff_s, left_s / 2)
-        if self._doubt:
-            raise self._doubt.as_error(UnknownOutcome)
+        if self._in_doubt_failure:
+            raise self._in_doubt_failure.as_error(UnknownOutcome)
         raise to_error(failure if step is Step.FAIL else self._most_informative)

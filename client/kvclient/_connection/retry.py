@@ -43,7 +43,7 @@ _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
 }
 
 # Codes with which a server rejects a request. Proxies also use two of them: see `is_rejection`.
-_REJECTIONS: dict[Code, type[KvError]] = {
+_REJECTIONS_BY_CODE: dict[Code, type[KvError]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
     Code.NOT_FOUND: errors.NotFound,
     Code.ALREADY_EXISTS: errors.AlreadyExists,
@@ -120,7 +120,7 @@ def _error_type_by_code(failure: Failure) -> type[KvError]:
     if failure.code in CONNECTION_FAILURES:
         return CONNECTION_FAILURES[failure.code]
     if is_rejection(failure):
-        return _REJECTIONS[failure.code]
+        return _REJECTIONS_BY_CODE[failure.code]
     return errors.ServerFailed
 
 
@@ -183,7 +183,7 @@ def is_rejection(failure: Failure) -> bool:
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)
-    return failure.code in _REJECTIONS
+    return failure.code in _REJECTIONS_BY_CODE
 
 
 def validate_timeout(timeout: Duration) -> float:

@@ -2,6 +2,10 @@
 
 `Client.rollback` and `Client.put_many` differ only in where the wanted values come from. Everything here is built on
 etcd's reads and transactions.
+
+- A *guard* is a comparison that rejects the transaction if something that the plan has read has changed since.
+- A *blind* write overwrites a key whatever its value. Its guard requires only that the key has no lease.
+- A *step* is one of several transactions that commit a plan that is too large for a single transaction.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -215,7 +219,7 @@ class Planner:
     goes on only if the writes are still the same.
 
     Args:
-        compare: Pairs the keys at a revision with the wanted ones.
+        compare: Given a revision, yields each key with its stored entry as `old` and its wanted entry as `new`.
         scope: The range in which a new key would change the plan, including the namespace. If there is no such range,
             pass any one key of the plan.
         overwrites: Whether to go on even if the writes have changed. Such a plan must have only puts.
@@ -228,7 +232,7 @@ class Planner:
         self._compare = compare
         self._scope = scope
         self._overwrites = overwrites
-        self._leased_gaps: set[bytes] = set()
+        self._leased_gaps: set[bytes] = set()  # shared by all attempts; see `NewKeyGuard`
 
     async def run(self, base_revision: int | None, *, dry_run: bool, atomic: bool) -> Plan:
         """Plan at a revision, by default the current one, and commit. See `Client.rollback`."""
@@ -248,35 +252,37 @@ class Planner:
                 raise
         return await self._commit_in_steps(attempt.plan)
 
-    async def _plan(self, revision: int, *, busy_since: int | None = None) -> _Attempt:
+    async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
 
-        With `busy_since`, the attempt is blind. It then also writes each key that was modified after `busy_since`, even
-        if the key has the wanted value at the moment. Otherwise a key that keeps changing could fail every attempt.
+        With `overwrite_since`, the writes are blind. They then include each key that was modified after that revision,
+        even if it has the wanted value at the moment. Otherwise a key that keeps changing could fail every attempt.
         """
-        is_blind = busy_since is not None
+        is_blind = overwrite_since is not None
         writes = []
         leased_keys = []
         guards = Guards()
-        new_keys = NewKeyGuard(guards, self._scope, revision, self._leased_gaps) if self._scope.range_end else None
+        new_key_guard = None
+        if self._scope.range_end:
+            new_key_guard = NewKeyGuard(guards, self._scope, revision, self._leased_gaps)
 
         async for item in self._compare(revision):
-            if new_keys and item.old:
-                new_keys.add_key(self._reader.namespace + item.key, is_leased=bool(item.old.lease))
-            is_busy = busy_since is not None and _mod_revision(item) > busy_since
-            is_written = (differs(item) or is_busy) and not is_leased(item)
-            self._guard(guards, item, is_blind=is_blind and is_written)
+            if new_key_guard and item.old:
+                new_key_guard.add_key(self._reader.namespace + item.key, is_leased=bool(item.old.lease))
+            was_modified = overwrite_since is not None and _mod_revision(item) > overwrite_since
+            is_written = (differs(item) or was_modified) and not is_leased(item)
+            self._add_guard(guards, item, is_blind=is_blind and is_written)
             if is_written:
                 writes.append(item)
             elif differs(item):
                 leased_keys.append(item.key)
-        if new_keys:
-            new_keys.finish()
+        if new_key_guard:
+            new_key_guard.finish()
 
         plan = Plan(revision, tuple(filter(differs, writes)), tuple(leased_keys))
         return _Attempt(plan, writes, guards, is_blind)
 
-    def _guard(self, guards: Guards, item: Difference[bytes], *, is_blind: bool = False) -> None:
+    def _add_guard(self, guards: Guards, item: Difference[bytes], *, is_blind: bool = False) -> None:
         """Add the condition under which the plan's decision about one key stays right."""
         key = self._reader.namespace + item.key
         if item.new and item.new.lease:
@@ -285,14 +291,16 @@ class Planner:
             guards.require_no_lease(key)
         elif not is_leased(item):
             guards.require_revision(key, _mod_revision(item))
-        elif item.new or not self._scope.range_end:  # otherwise it may expire, and `NewKeyGuard` covers it
+        elif item.new or not self._scope.range_end:
+            # The plan skips this key because of its lease, so it must still have one. An unwanted key in a range needs
+            # no such guard: it is free to expire, and `NewKeyGuard` notices if it becomes permanent.
             guards.require_lease(key)
 
     async def _plan_again(self, plan: Plan) -> _Attempt:
         """Plan at the current revision. Without `overwrites`, raise `PlanConflict` if the writes have changed."""
         current = await self._reader.probe(self._scope.key)
         if self._overwrites:
-            return await self._plan(current, busy_since=plan.base_revision)
+            return await self._plan(current, overwrite_since=plan.base_revision)
         attempt = await self._plan(current)
         changed = set(plan.differences) ^ set(attempt.plan.differences)
         if changed:
@@ -301,18 +309,19 @@ class Planner:
         return attempt
 
     async def _commit_atomically(self, attempt: _Attempt) -> Plan:
+        """Commit in one transaction. Whenever a guard fails, plan again and retry, until the timeout."""
         first_plan = attempt.plan
         deadline = monotonic() + self._reader.timeout_s
         while attempt.plan.differences:
             response = await self._send(attempt, self._build_txn(attempt))
             if response is not None:
-                return self._outcome(attempt, response)
+                return self._committed_plan(attempt, response)
             if monotonic() > deadline:
                 raise self._conflict(first_plan, "a key")
             attempt = await self._plan_again(first_plan)
         return attempt.plan
 
-    def _outcome(self, attempt: _Attempt, response: rpc.TxnResponse) -> Plan:
+    def _committed_plan(self, attempt: _Attempt, response: rpc.TxnResponse) -> Plan:
         """Return the plan as it was committed: with its revision, and the values that it really replaced."""
         revision = response.header.revision
         plan = replace(attempt.plan, base_revision=revision - 1, revisions=(revision,))
@@ -324,6 +333,7 @@ class Planner:
         return replace(plan, differences=tuple(filter(differs, writes)))
 
     async def _commit_in_steps(self, plan: Plan) -> Plan:
+        """Commit in several transactions. Raise `PartlyApplied` if any but the first fails."""
         steps = []
         for writes in split_into_steps(plan.differences, _key_and_new_value):
             steps += await self._split_until_allowed(plan, writes)
@@ -348,22 +358,22 @@ class Planner:
         return replace(plan, revisions=tuple(revisions))
 
     async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> int:
-        step = self._step(plan, writes)
+        step = self._attempt_for_step(plan, writes)
         response = await self._send(step, self._build_txn(step))
         if response is None:
             raise self._conflict(plan, "a key")
         return response.header.revision
 
-    def _step(self, plan: Plan, writes: list[Difference[bytes]]) -> _Attempt:
+    def _attempt_for_step(self, plan: Plan, writes: list[Difference[bytes]]) -> _Attempt:
         """Return an attempt that makes some of the writes of `plan`, and guards only their keys."""
         guards = Guards()
         for item in writes:
-            self._guard(guards, item, is_blind=self._overwrites)
+            self._add_guard(guards, item, is_blind=self._overwrites)
         return _Attempt(plan, writes, guards)
 
     async def _split_until_allowed(self, plan: Plan, writes: list[Difference[bytes]]) -> list[list[Difference[bytes]]]:
         """Halve a step until the server accepts its parts, so that a refusal comes before the first write."""
-        step = self._step(plan, writes)
+        step = self._attempt_for_step(plan, writes)
         request = self._build_txn(step)
         never_run(request, self._scope.key)
         try:

@@ -186,7 +186,7 @@ def _may_have_written() -> bool:
 
 
 def _advise_on_option(error: click.NoSuchOption) -> str:
-    if error.ctx is not None and any(each.name == "command" for each in error.ctx.command.params):
+    if error.ctx is not None and any(param.name == "command" for param in error.ctx.command.params):
         return " Write -- before a COMMAND that has options"
     return " Write -- before a negative number" if error.option_name[1:].isdigit() else ""
 

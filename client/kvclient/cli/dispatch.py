@@ -28,7 +28,7 @@ class LazyCommands(UserDict[str, Any]):
             return entry
         module = importlib.import_module(f"kvclient.cli.{entry}")
         members = vars(module).values()
-        return next(each for each in members if isinstance(each, click.Command) and each.name == name)
+        return next(member for member in members if isinstance(member, click.Command) and member.name == name)
 
 
 def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> list[str]:
@@ -49,7 +49,7 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
             kept += [word, *rest]
         elif is_option:
             flag = word.partition("=")[0] if word.startswith("--") else word[:2]
-            owner = next((each for each in (command, root) if _takes_value(each, flag)), None)
+            owner = next((candidate for candidate in (command, root) if _takes_value(candidate, flag)), None)
             needs_value = owner is not None and word == flag
             value = list(islice(words, 1)) if needs_value else []
             if owner is root and needs_value and not value:
@@ -66,11 +66,11 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
 
 
 def _takes_value(command: click.Command, flag: str) -> bool:
-    return any(isinstance(each, click.Option) and flag in each.opts and not each.is_flag for each in command.params)
+    return any(isinstance(param, click.Option) and flag in param.opts and not param.is_flag for param in command.params)
 
 
 def _argument_names(command: click.Command) -> list[str]:
-    return [str(each.name) for each in command.params if isinstance(each, click.Argument)]
+    return [str(param.name) for param in command.params if isinstance(param, click.Argument)]
 
 
 def _is_program(command: click.Command, position: int) -> bool:

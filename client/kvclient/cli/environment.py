@@ -55,7 +55,7 @@ def exec_(
         raise click.UsageError("--prefix is empty, which would pass every key; name a folder such as app/")
     check_command(command)
 
-    folders = [to_folder(each) for each in prefix]
+    folders = [to_folder(path) for path in prefix]
     denials.note_keys((folder, True) for folder in folders)
     to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
     with settings.connect() as client:

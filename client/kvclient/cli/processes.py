@@ -62,7 +62,7 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
     child = None
     try:
         with _reporting_failure_to_start(command):
-            child = subprocess.Popen(command, env=_variables(environment), stdin=subprocess.PIPE)  # noqa: S603  # the user's own
+            child = subprocess.Popen(command, env=_child_environment(environment), stdin=subprocess.PIPE)  # noqa: S603  # the user's own
         child.communicate(stdin)
     except KeyboardInterrupt as interrupt:
         try:
@@ -82,7 +82,7 @@ def _stop(child: subprocess.Popen[bytes] | None) -> None:
         child.wait()
 
 
-def _variables(environment: Mapping[str, bytes]) -> dict[str, str]:
+def _child_environment(environment: Mapping[str, bytes]) -> dict[str, str]:
     # Windows takes only text, and its `os.fsdecode` refuses invalid UTF-8. Elsewhere, the child gets the same bytes.
     encoding = sys.getfilesystemencoding()
     return os.environ | {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
@@ -116,7 +116,7 @@ def interrupt_on_termination() -> Iterator[None]:
         yield
 
 
-class _Schedule:
+class _StopSchedule:
     """Decides when a command gets SIGTERM. SIGKILL follows `notice_s` later, before the lease can expire."""
 
     def __init__(self, holder: LeaseHolder) -> None:
@@ -134,7 +134,7 @@ class _Schedule:
 
 
 def _is_keystroke(signal_number: int) -> bool:
-    """Return whether the signal is taken for a keystroke, which the terminal has sent to the command too."""
+    """Return whether the signal seems to come from the keyboard, in which case the command got it too."""
     return signal_number in _KEYSTROKES and _is_in_foreground()
 
 
@@ -164,8 +164,8 @@ def run_while_held(
         on_ending: Called before SIGTERM is passed on, and when the first process ends before the others.
 
     Returns:
-        The exit code of its first process, or minus N for signal N. That is also the result if signal N stops the
-        processes that remain after an exit with 0. See `exit_like_command`.
+        The exit code of the command's first process, or minus N if signal N killed it. The result is also minus N if
+        the first process exited with 0, and signal N then stopped the remaining processes. See `exit_like_command`.
 
     Raises:
         click.UsageError: If the command cannot be started.
@@ -179,7 +179,7 @@ def run_while_held(
         forwarded = _TERMINATIONS | _KEYSTROKES | _signals("SIGUSR1", "SIGUSR2")
     with _catching(_unless_ignored(forwarded)) as signals:
         with _reporting_failure_to_start(command):
-            code = run(command, _variables(environment), _Schedule(holder), signals, on_ending)
+            code = run(command, _child_environment(environment), _StopSchedule(holder), signals, on_ending)
         if code is not None:
             holder.release()  # here, where a signal that was meant for the command cannot interrupt it
     if code is None:
@@ -191,7 +191,10 @@ def run_while_held(
 
 
 def exit_like_command(code: int) -> NoReturn:
-    """Exit with the code from `run_while_held` or, within `until_interrupted`, die of the same signal."""
+    """End this process in the way that the command ended. `code` is the result of `run_while_held`.
+
+    If a signal killed the command, this raises `Interrupted`, and `until_interrupted` then exits by the same signal.
+    """
     if code < 0 and sys.platform != "win32":
         import resource  # noqa: PLC0415  # Windows lacks it
 
@@ -201,7 +204,7 @@ def exit_like_command(code: int) -> NoReturn:
 
 
 @contextmanager
-def _masking(signal_numbers: Iterable[int]) -> Iterator[Iterable[int]]:
+def _blocking_only(signal_numbers: Iterable[int]) -> Iterator[Iterable[int]]:
     """Block exactly these signals within the block, and yield those that were blocked before."""
     previous = signal.pthread_sigmask(signal.SIG_SETMASK, signal_numbers)
     try:
@@ -225,7 +228,7 @@ def _catching(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
 def _run_supervised(
     command: Sequence[bytes],
     variables: Mapping[str, str],
-    schedule: _Schedule,
+    schedule: _StopSchedule,
     signals: socket.socket,
     on_ending: Callable[[], None],
 ) -> int | None:
@@ -235,7 +238,7 @@ def _run_supervised(
     with (
         _supervisor(command, variables, schedule.notice_s) as (channel, forward),
         _handling(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
-        _masking(()),
+        _blocking_only(()),  # unblocks all signals
     ):
         inputs = select.poll()
         inputs.register(channel, select.POLLIN)
@@ -251,7 +254,8 @@ def _run_supervised(
                     channel.send(supervisor.DEADLINE.pack(stop_at))
 
             ready = dict(inputs.poll(1000 * _POLL_S))
-            for number in _received(signals):  # even if `ready` lacks them, as a signal is handled after `poll` ends
+            # Read the signals even if their socket is not in `ready`: a signal's handler runs after `poll` has ended.
+            for number in _read_signal_numbers(signals):
                 if number == signal.SIGTERM:
                     on_ending()
                 if stop_code is None and number in supervisor.STOP_SIGNALS:
@@ -262,7 +266,9 @@ def _run_supervised(
                 continue
             match _receive_report(channel):
                 case supervisor.EXITED, code, _:
-                    return code or stop_code or 0
+                    if code == 0 and stop_code is not None:
+                        return stop_code
+                    return code
                 case supervisor.CUT_SHORT, _, _:
                     return None
                 case supervisor.NOT_STARTED, error_number, _:
@@ -270,12 +276,12 @@ def _run_supervised(
                 case supervisor.FIRST_ENDED, _, _:
                     has_first_ended = True
                     on_ending()
-                    forward(signal.SIGCHLD)
+                    forward(signal.SIGCHLD)  # tells the supervisor that all earlier signals have been forwarded
                 case supervisor.WARNING, _, text:
                     _warn_without_waiting(text.rstrip(b"\0").decode(errors="replace"))
 
 
-def _received(signals: socket.socket) -> bytes:
+def _read_signal_numbers(signals: socket.socket) -> bytes:
     try:
         return signals.recv(4096, socket.MSG_DONTWAIT)
     except BlockingIOError:
@@ -285,7 +291,8 @@ def _received(signals: socket.socket) -> bytes:
 def _warn_without_waiting(text: str) -> None:
     """Print a warning, unless stderr is full or broken.
 
-    Blocking would keep new deadlines from the supervisor, and a SIGPIPE would be forwarded to the command.
+    A write to a full stderr would block the loop that sends new deadlines to the supervisor. A write to a broken
+    stderr would cause a SIGPIPE, which would be forwarded to the command.
     """
     stderr = select.poll()
     stderr.register(2, select.POLLOUT)
@@ -306,7 +313,7 @@ def _supervisor(
             if relayer.poll() is None and not supervisor.is_suspended(relayer.pid):
                 relayer.stdin.write(bytes([number]))
             else:
-                channel.send(bytes([number, False]))
+                channel.send(bytes([number, False]))  # without the relay, assume that only this process got it
 
     python = [sys.executable, "-I", "-S"]
     with ExitStack() as stack:
@@ -314,7 +321,7 @@ def _supervisor(
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
         channel, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         stack.enter_context(channel)
-        with other_end, _masking(signal.valid_signals()) as blocked:  # for both processes to inherit
+        with other_end, _blocking_only(signal.valid_signals()) as blocked:  # for both processes to inherit
             other_end.set_inheritable(True)
             mask = " ".join(map(str, blocked))
             arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
@@ -348,7 +355,7 @@ def _receive_report(channel: socket.socket) -> tuple[int, int, bytes]:
 def _run_directly(
     command: Sequence[bytes],
     variables: Mapping[str, str],
-    schedule: _Schedule,
+    schedule: _StopSchedule,
     signals: socket.socket,
     on_ending: Callable[[], None],
 ) -> int | None:

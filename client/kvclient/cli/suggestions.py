@@ -62,7 +62,7 @@ class SuggestingGroup(click.Group):
     def _accepts(self, words: list[str]) -> bool:
         """Return whether the command `words[0]` has the options in `words`, and finds the arguments that it needs."""
         parameters = self.commands[words[0]].params
-        required = sum(isinstance(each, click.Argument) and each.required for each in parameters)
+        required = sum(isinstance(param, click.Argument) and param.required for param in parameters)
         known_flags: set[str] = set()
         flags_with_value: set[str] = set()
         for parameter in parameters:

@@ -24,8 +24,11 @@ The script's arguments are:
 4. the signals that are blocked when the command starts;
 5. the command and its arguments.
 
-On the socket, the supervisor receives a `DEADLINE` first and after each renewal, and signals from `kvclient.cli.relay`.
-It sends `REPORT`s.
+On the socket, the supervisor sends `REPORT`s, and receives two kinds of message:
+
+- A `DEADLINE`, at the start and after each renewal of the lease.
+- Two bytes for each signal that `kv-client` got: the signal's number, and whether it was sent to the whole process
+  group, as Ctrl-C is. `kvclient.cli.relay` finds that out.
 
 This file runs as a script, with all signals blocked. It imports little, because the lock is held while it starts.
 """
@@ -42,17 +45,17 @@ DEADLINE = struct.Struct("d")
 """When to stop the command, in seconds on CLOCK_BOOTTIME."""
 REPORT = struct.Struct("ii256s")
 """One of the following events, its value, and a text that is padded with zero bytes."""
-NOT_STARTED = 0  # with the errno
-FIRST_ENDED = 1  # and others remain; `kv-client` passes on the signals that it has had so far, and then SIGCHLD
-WARNING = 2  # with the text
-EXITED = 3  # with the exit code, or minus N for signal N
-CUT_SHORT = 4
+NOT_STARTED = 0  # the value is the errno
+FIRST_ENDED = 1  # the first process has ended, and others remain; see `_Job.on_signals_forwarded`
+WARNING = 2  # the text is for the user
+EXITED = 3  # the value is the exit code, or minus N for signal N
+CUT_SHORT = 4  # the deadline has passed, or `kv-client` has died
 
 _PR_SET_CHILD_SUBREAPER = 36
 _CLOCK_CHECK_S = 0.1  # the timeout of `poll` stands still while the machine is suspended
 _KILL_INTERVAL_S = 0.01
 _SETTLE_S = 1.0  # after an exit, for a new daemon to start its session and a filter such as `tee` to finish
-_NAMED_MAX = 5
+_LISTED_ORPHANS_MAX = 5
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # servers take SIGHUP and SIGQUIT for other requests
 
 
@@ -124,7 +127,7 @@ def _descendants() -> list[_Process]:
     for process in _look_up(pids):
         children.setdefault(process.parent, []).append(process)
     descendants = children.pop(os.getpid(), [])
-    for process in descendants:
+    for process in descendants:  # breadth first: the list grows during the loop
         descendants += children.pop(process.pid, [])
     return descendants
 
@@ -183,54 +186,62 @@ class _Job:
     any that it leaves behind become orphans in turn.
     """
 
-    def __init__(self, channel: int, *, first: int, grace_s: float) -> None:
+    def __init__(self, channel: int, *, first_pid: int, grace_s: float) -> None:
         self.exit_code: int | None = None
         self._channel = channel
-        self._first = first
+        self._first_pid = first_pid
         self._grace_s = grace_s
         self._group = os.getpgrp()
-        self._sessions = {os.getsid(0), first}  # the first process is no daemon, even if it starts a session
+        self._sessions = {os.getsid(0), first_pid}  # the first process is no daemon, even if it starts a session
         self._orphans: list[_Process] = []  # those that must end before the job does
         self._adopted_at: dict[int, float] = {}  # by pid, for the children seen while the first process ran
         self._detached_sessions: dict[int, set[int]] = {}  # by signal: the children's sessions before it first arrived
         self._was_told_to_stop = False
         self._stopping: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
-        self._settled_at: float | None = None  # set when `kv-client` has answered FIRST_ENDED
+        self._handle_orphans_at: float | None = None  # set when `kv-client` has answered FIRST_ENDED
         self._kill_at: float | None = None
         self._announced_action = ""
 
-    def forward(self, number: int, *, is_for_job: bool) -> None:
+    def forward(self, number: int, *, was_sent_to_group: bool) -> None:
         """Pass on a signal that `kv-client` got, unless it has reached its recipient already."""
-        if self._settled_at is None and number not in self._detached_sessions:
-            self._detached_sessions[number] = self._sessions_before_signal(is_for_job=is_for_job)
+        may_precede_exit = self._handle_orphans_at is None  # the signal may have come while the first process ran
+        if may_precede_exit and number not in self._detached_sessions:
+            self._detached_sessions[number] = self._sessions_before_signal(was_sent_to_group=was_sent_to_group)
 
         if self.exit_code is None:
-            targets = {self._first}
-        elif is_for_job and self._settled_at is None:  # the first process has had it, and may have ended of it
+            targets = {self._first_pid}
+        elif was_sent_to_group and may_precede_exit:  # the first process got the signal, and may have died of it
             targets = set()
         else:
-            targets = {child.pid for child in _children() if self._must_end(child)}
-        reached = {each.pid for each in _descendants() if each.group == self._group} if is_for_job else set()
+            targets = {child.pid for child in _children() if self._belongs_to_job(child)}
+
+        already_signaled: set[int] = set()
+        if was_sent_to_group:
+            already_signaled = {process.pid for process in _descendants() if process.group == self._group}
 
         if number in STOP_SIGNALS:
             self._was_told_to_stop = True
-            recipients = _look_up([*targets, *reached])
+            recipients = _look_up([*targets, *already_signaled])
             # A script's background jobs ignore Ctrl-C.
-            self._stopping.update(each.pid for each in recipients if not each.ignores(number))
-        for pid in targets - reached:
+            self._stopping.update(process.pid for process in recipients if not process.ignores(number))
+        for pid in targets - already_signaled:
             _signal(pid, number)
 
-    def turn_to_orphans(self) -> None:
-        """Begin to deal with the orphans, now that it is known which signals they have had."""
-        self._settled_at = _now() + (0 if self._died_of_signal else _SETTLE_S)
+    def on_signals_forwarded(self) -> None:
+        """Schedule the handling of the orphans, now that `kv-client` has answered `FIRST_ENDED`.
+
+        `kv-client` answers by forwarding all signals that it has received so far, and then SIGCHLD as an end marker.
+        Only then does the supervisor know which orphans have already been told to stop.
+        """
+        self._handle_orphans_at = _now() + (0 if self._died_of_signal else _SETTLE_S)
 
     def advance(self) -> bool:
         """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
         child_pids = _child_pids()  # before reaping, so that orphans of the first process's exit are never recorded
         exit_codes, has_children = _reap()
-        has_just_ended = self.exit_code is None and self._first in exit_codes
+        has_just_ended = self.exit_code is None and self._first_pid in exit_codes
         if has_just_ended:
-            self.exit_code = exit_codes[self._first]
+            self.exit_code = exit_codes[self._first_pid]
         if self.exit_code is None:
             self._adopted_at = {pid: self._adopted_at.get(pid, _now()) for pid in child_pids}
             return True
@@ -239,8 +250,8 @@ class _Job:
             return False
         if has_just_ended:
             _report(self._channel, FIRST_ENDED)
-        if self._settled_at is not None and self._settled_at <= _now():
-            if self._must_stop:
+        if self._handle_orphans_at is not None and self._handle_orphans_at <= _now():
+            if self._must_stop_orphans:
                 self._stop_orphans()
             else:
                 self._announce("waiting for")
@@ -251,10 +262,12 @@ class _Job:
         return self.exit_code is not None and self.exit_code < 0
 
     @property
-    def _must_stop(self) -> bool:
+    def _must_stop_orphans(self) -> bool:
+        """Whether the orphans are stopped, rather than waited for."""
         return self.exit_code != 0 or self._was_told_to_stop
 
-    def _must_end(self, process: _Process) -> bool:
+    def _belongs_to_job(self, process: _Process) -> bool:
+        """Return whether `process` must end before the job does. Otherwise it is a daemon that is left running."""
         assert self.exit_code is not None, "the end of the first process decides"
         if process.session in self._sessions:
             return True
@@ -263,9 +276,9 @@ class _Job:
         fatal_signal = -self.exit_code
         return process.session not in self._detached_sessions.get(fatal_signal, ())
 
-    def _sessions_before_signal(self, *, is_for_job: bool) -> set[int]:
+    def _sessions_before_signal(self, *, was_sent_to_group: bool) -> set[int]:
         """Return the sessions of the children that this process had before the signal that it has just learned of."""
-        if self.exit_code is None and not is_for_job:
+        if self.exit_code is None and not was_sent_to_group:
             return {child.session for child in _children()}
         # The job got the signal before this process learned of it, so the newest orphans may have lost their parents
         # to that signal.
@@ -277,12 +290,13 @@ class _Job:
 
         An orphan that forks and exits during the search is not missed, since it has not been reaped yet.
         """
-        if self._announced_action and not self._must_stop:  # this wait can take hours, and a search reads all of /proc
+        is_waiting = bool(self._announced_action) and not self._must_stop_orphans
+        if is_waiting:  # this wait can take hours, and a search reads all of /proc
             known = _look_up([orphan.pid for orphan in self._orphans])
-            if any(self._must_end(orphan) and orphan.parent == os.getpid() for orphan in known):
+            if any(self._belongs_to_job(orphan) and orphan.parent == os.getpid() for orphan in known):
                 return False
         children = _children()
-        self._orphans = [child for child in children if self._must_end(child)]
+        self._orphans = [child for child in children if self._belongs_to_job(child)]
         return bool(children) and not self._orphans  # /proc may hide the processes of other users
 
     def _stop_orphans(self) -> None:
@@ -307,9 +321,9 @@ class _Job:
         if action == self._announced_action:
             return
         self._announced_action = action
-        names = ", ".join(f"{orphan.name} (pid {orphan.pid})" for orphan in self._orphans[:_NAMED_MAX])
-        if len(self._orphans) > _NAMED_MAX:
-            names += f" and {len(self._orphans) - _NAMED_MAX} more"
+        names = ", ".join(f"{orphan.name} (pid {orphan.pid})" for orphan in self._orphans[:_LISTED_ORPHANS_MAX])
+        if len(self._orphans) > _LISTED_ORPHANS_MAX:
+            names += f" and {len(self._orphans) - _LISTED_ORPHANS_MAX} more"
         _report(self._channel, WARNING, text=f"the command has ended; {action} the processes that it left: {names}")
 
 
@@ -321,7 +335,7 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
     if child == 0:
         try:
             os.close(gate_opener)
-            os.read(gate, 1)
+            os.read(gate, 1)  # blocks until the parent has left the group and closed its end of the pipe
             restore_signals()
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             error_number = execute([os.fsencode(argument) for argument in command])
@@ -329,7 +343,7 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
         finally:
             os._exit(1)
 
-    job = _Job(channel, first=child, grace_s=grace_s)
+    job = _Job(channel, first_pid=child, grace_s=grace_s)
     os.setsid()
     for number in signal.sigpending():  # sent to the job, perhaps before the child existed
         os.kill(child, number)
@@ -377,8 +391,12 @@ def _receive(channel: int) -> bytes:
         return b""
 
 
-def _follow(job: _Job, channel: int, stop_at: float) -> float | None:
-    """Pass on signals until the job ends, and return None. If it must be cut short, return when SIGTERM was due."""
+def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
+    """Pass on signals until the job ends or must be cut short.
+
+    Returns:
+        None if the job has ended. Otherwise, the time at which it should have been sent SIGTERM.
+    """
     wakeups, wakeup_sender = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(wakeup_sender, warn_on_full_buffer=False)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
@@ -395,14 +413,14 @@ def _follow(job: _Job, channel: int, stop_at: float) -> float | None:
                 os.read(wakeups, 4096)
                 continue
             message = _receive(channel)
-            if not message:  # the lease will expire
+            if not message:  # `kv-client` has died, so the lease will expire
                 return min(stop_at, _now())
             if len(message) == DEADLINE.size:
                 (stop_at,) = DEADLINE.unpack(message)
             elif message[0] == signal.SIGCHLD:
-                job.turn_to_orphans()
+                job.on_signals_forwarded()
             else:
-                job.forward(message[0], is_for_job=bool(message[1]))
+                job.forward(message[0], was_sent_to_group=bool(message[1]))
     return None
 
 
@@ -410,7 +428,7 @@ def _main() -> None:
     channel = int(sys.argv[1])
     notice_s = float(sys.argv[2])
     grace_s = float(sys.argv[3])
-    blocked = [int(each) for each in sys.argv[4].split()]
+    blocked = [int(number) for number in sys.argv[4].split()]
 
     message = _receive(channel)
     stop_at = DEADLINE.unpack(message)[0] if message else 0.0
@@ -422,7 +440,7 @@ def _main() -> None:
     os.set_blocking(channel, False)
     restore_locale(os.getppid())
     job = _start(channel, sys.argv[5:], blocked=blocked, grace_s=grace_s)
-    due_at = _follow(job, channel, stop_at)
+    due_at = _supervise(job, channel, stop_at)
     if due_at is None:
         assert job.exit_code is not None, "the first process is one of the children"
         _report(channel, EXITED, job.exit_code)

@@ -34,12 +34,15 @@ ANONYMOUS_MESSAGE_BYTES_MAX: Final = 32 << 10
 """The largest request that is parsed for a caller that has not logged in."""
 REQUEST_COPIES: Final = 3
 """How many copies of a request are in memory: the received bytes, the parsed message, and the log entry."""
+
 _TINY_BYTES: Final = 64  # a request up to this size is parsed without counting its items or estimating its memory
-# This is above the limit on operations, so that a request slightly over that limit gets validation's detailed error.
+# The most list items, such as compares and operations, that are parsed in one request. It is above the limit on
+# operations, so that a request slightly over that limit gets validation's detailed error.
 _ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4
 _ITEM_BYTES_MIN: Final = 5  # the smallest encoding of a compare or an operation that has a key
 _PARSED_BYTES_PER_S: Final = 4 << 30  # the highest rate at which protobuf's parser allocates memory
 _PARSED_PER_BYTE_MAX: Final = 100  # the most bytes of memory that one encoded byte takes after parsing
+
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
 
@@ -206,7 +209,7 @@ class Dispatcher:
 
 
 def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Account) -> bool:
-    """Return whether the node is full, and the request could take much memory once it is parsed."""
+    """Return whether the node is short of memory, and the request could take much of it once parsed."""
     if account.can_parse_large_request():
         return False
     if type(data) is Compressed:

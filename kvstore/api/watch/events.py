@@ -30,7 +30,10 @@ class WatchLimits:
     control_responses_max: int = 1024
     """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
     overlapping_ranges_max: int = 64
-    """A watch is polled if its range is new and overlaps this many other ranges that its caller watches."""
+    """A watch of a new range is *polled* if the range overlaps this many others that its caller watches.
+
+    A polled watch reads each revision from the history, at its caller's expense.
+    """
     response_bytes_max: int = 512 << 10
     """Soft limit on a response: it ends with the revision that reaches this size."""
     fragment_bytes_max: int = 2 << 20

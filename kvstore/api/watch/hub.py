@@ -908,7 +908,8 @@ class WatchHub:
         self._inbox_bytes = 0
         self._next_row_to_copy = 0
         self._next_revision_to_copy = revision
-        self.revision = self._matched_revision = revision - 1
+        self.revision = revision - 1
+        self._matched_revision = revision - 1
         self._unpin()
 
     def _unpin(self) -> None:

@@ -107,7 +107,8 @@ class SnapshotFetcher:
         self._replica: Replica | None = None  # None while the node is starting
         self._lacks_room = False
         # The store's `applied_end` when the download began, and the lowest `applied_end` of a useful snapshot.
-        self._applied_end = self._min_applied_end = 0
+        self._applied_end = 0
+        self._min_applied_end = 0
         self._writer: SnapshotWriter | None = None
         self._writing: asyncio.Future[None] | None = None
         self._summary: Summary | None = None

@@ -2,6 +2,8 @@
 
 The two have the same field names, so a table of field types converts most messages. Decoding checks required fields
 and number ranges. Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
+
+Throughout, `out` is the protobuf being filled, `wire` is a received protobuf, and `name` is the name of a field.
 """
 
 import math
@@ -35,7 +37,7 @@ def by_fields(kind: type, *, check: Callable[[Any], None] | None = None, **speci
 
     Args:
         check: Raises `MalformedMessage` if a decoded message breaks a rule that involves several fields.
-        **special: By name, the fields whose type does not say how to convert them.
+        **special: Converters by field name, for fields that cannot be converted by their type alone.
     """
     table = {name: special.get(name) or _FIELD_TYPES[hint] for name, hint in get_type_hints(kind).items()}
     encoders = [(name, field.encode) for name, field in table.items()]

@@ -85,7 +85,8 @@ class HostMonitor:
         self._on_vanished = on_vanished
         self._last_heard: tuple[AcceptorId, int] | None = None  # the leader, and its `Traffic.received`
         self._sent: int | None = None  # `Traffic.sent` before the latest probe of this silence
-        self._silent_polls = self._unanswered = 0
+        self._silent_polls = 0
+        self._unanswered = 0
         self._has_reported = False
 
     def poll(self, leader: AcceptorId | None) -> None:
@@ -97,7 +98,8 @@ class HostMonitor:
 
         if self._last_heard != (leader, traffic.received):
             self._last_heard = (leader, traffic.received)
-            self._silent_polls = self._unanswered = 0
+            self._silent_polls = 0
+            self._unanswered = 0
             self._sent = None
             self._has_reported = False
             return

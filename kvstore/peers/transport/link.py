@@ -339,13 +339,14 @@ class PeerLink:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
+        """Dial the peer, and redial with a backoff whenever the connection ends, until the link is closed."""
         loop = asyncio.get_running_loop()
         attempt = 0
-        redialed_at = -math.inf
+        backoff_skipped_at = -math.inf
         while not self._closing:
             self._redial.clear()
             dialed_at = loop.time()
-            failure = await self._connect()
+            failure = await self._run_connection()
             if self._closing:
                 return
             self._record_failure(failure)
@@ -354,14 +355,14 @@ class PeerLink:
             if loop.time() - dialed_at > BACKOFF_MAX_S:
                 attempt = 0
             wait_s = backoff_s(attempt, self._rng)
-            if loop.time() - redialed_at < BACKOFF_MAX_S:
+            if loop.time() - backoff_skipped_at < BACKOFF_MAX_S:
                 # Two nodes that accept and then drop each other's streams must not redial in a tight loop.
                 await asyncio.sleep(wait_s)
             else:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait_s):
                         await self._redial.wait()
-                        redialed_at = loop.time()
+                        backoff_skipped_at = loop.time()
             attempt += 1
 
     def _record_failure(self, reason: str) -> None:
@@ -370,7 +371,7 @@ class PeerLink:
             logger.info("peer link down", extra={**self._log_fields, "reason": reason})
         self._last_failure[self.address] = reason
 
-    async def _connect(self) -> str:
+    async def _run_connection(self) -> str:
         """Run one connection, and return why it ended."""
         self.address = self._addresses[0]
         self._addresses.rotate(-1)
@@ -397,6 +398,7 @@ class PeerLink:
             call.end("closed by this node")
 
     async def _run_stream(self, call: _LinkCall) -> str:
+        """Send the handshake and, if the reply is acceptable, the messages. Return why the stream ended."""
         handshake = self._make_handshake()
         if call.is_writable:
             call.send(encode_frame((), handshake=handshake_to_wire(handshake)))

@@ -143,7 +143,7 @@ class PeerListener:
         return ports[0] if ports else 0
 
     def mark_members_known(self) -> None:
-        """Start verifying handshakes, although none is accepted before `mark_bootstrapped`."""
+        """Start recording in `early_callers` the members that connect. They are refused until `mark_bootstrapped`."""
         self._knows_members = True
 
     def mark_bootstrapped(self) -> None:
@@ -225,6 +225,7 @@ class PeerListener:
         return self._verify_member(handshake, certificate)
 
     def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
+        """Return why the caller is not accepted as a member, or None. Report a diverged timeline to `on_diverged`."""
         # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
         # been replaced learns that it must exit, even if its certificate no longer matches the member.
         rejection = self._verify(handshake)
@@ -259,6 +260,7 @@ class PeerListener:
             raise CallRejected(Code.FAILED_PRECONDITION, rejection.reason)
 
     def _on_first_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
+        """Accept or reject the handshake that opens a `Link` stream."""
         handshake = handshake_from_wire(frame)
         reply = stream.reply
         if frame.messages:
@@ -294,6 +296,7 @@ class PeerListener:
             self.early_callers[node_id_of(handshake.acceptor_id)] = handshake.address
 
     def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:
+        """Record an accepted stream, and end the peer's streams that it replaces."""
         stream.handshake = handshake
         for channel in Channel:
             other = self._streams.get((handshake.acceptor_id, channel))

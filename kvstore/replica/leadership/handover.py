@@ -88,7 +88,7 @@ class Handover:
             return
 
         # A leader in trouble does not wait for its slots in flight. The successor's phase 1 recovers them.
-        is_in_trouble = any(VERDICTS[each].fitness is not Fitness.RETIRING for each in impairments)
+        is_in_trouble = any(VERDICTS[impairment].fitness is not Fitness.RETIRING for impairment in impairments)
         paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
         self._handed_over_at = now
         self._backoff = min(2 * self._backoff, _BACKOFF_MAX)

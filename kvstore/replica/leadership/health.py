@@ -89,7 +89,7 @@ VERDICTS: Final = {
 @lru_cache(maxsize=64)
 def judge(impairments: tuple[Impairment, ...]) -> Verdict:
     """Return the worst of each column of `VERDICTS` for a node with these impairments."""
-    rows = [VERDICTS[each] for each in (Impairment.NONE, *impairments)]
+    rows = [VERDICTS[impairment] for impairment in (Impairment.NONE, *impairments)]
     columns = zip(*rows, strict=True)
     return Verdict(*map(min, columns))
 

@@ -93,7 +93,8 @@ class Membership:
         self._paxos = paxos
         self._send = send
         self._coordinator = Coordinator(config, paxos, reply=self._reply)
-        self.configuration = self._last_taken_configuration = configuration
+        self.configuration = configuration
+        self._last_taken_configuration = configuration
         self.has_work = True
         self._requests: dict[str, _LocalRequest] = {}
         self._queued: list[str] = []  # change ids

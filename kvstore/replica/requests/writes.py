@@ -361,7 +361,7 @@ class Proposals:
             proposal = self._writes.queue.take(now)
             if proposal is None:
                 return
-            self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()])
+            self._quota.limit(proposal.batch, unapplied=[pending.batch for pending in self.in_flight.values()])
             self.propose(proposal, now)
             delay_s = self._quota.delay_after_s(proposal.batch)
             self._delayed_until = now + delay_s if delay_s else -inf

@@ -44,7 +44,8 @@ class GarbageCollectionScheduler:
         self._key_change_count = store.key_change_count  # its growth measures the write rate
         self._written_bytes = self._count_written_bytes()
         self._writes = store.scattered_writes
-        self._writes.limit = self._writes_max = float(_GC_WRITES_MIN)
+        self._writes.limit = float(_GC_WRITES_MIN)
+        self._writes_max = float(_GC_WRITES_MIN)
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
 
     @property
@@ -84,7 +85,8 @@ class GarbageCollectionScheduler:
 
         if not has_more:
             self.next_deadline = inf
-            self._writes.limit = self._writes_max = _GC_WRITES_MIN  # the disk may be slower next time
+            self._writes.limit = _GC_WRITES_MIN  # the disk may be slower next time
+            self._writes_max = _GC_WRITES_MIN
             return True
         self.next_deadline = now + _GC_INTERVAL_S
         return self._writes.count >= self._writes.limit
@@ -168,7 +170,8 @@ class DiskScheduler:
         self._uncommitted_bytes += size_bytes
         has_many_rows = self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX
         if has_many_rows or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
-            self.due_at = self._commit_at = now
+            self.due_at = now
+            self._commit_at = now
         elif self._commit_at == inf:
             self._commit_at = now + _COMMIT_INTERVAL_S
             self.due_at = min(self.due_at, self._commit_at)

@@ -79,7 +79,8 @@ class LogRetention:
         self._segments.clear()
         self._bytes = 0
         self._segment_bytes = 0
-        self.first_slot = self._segment_start = applied_end
+        self.first_slot = applied_end
+        self._segment_start = applied_end
 
     def _exceeds_limits(self, applied_end: Slot) -> bool:
         """Return whether the log is too large, given the pins on its oldest segment."""

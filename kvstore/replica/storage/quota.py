@@ -191,7 +191,7 @@ class Quota:
         """
         auth = self._store.auth
         index = self._store.key_index
-        entries: Iterable[Entry] = (entry for each in unapplied for entry in each.entries)
+        entries: Iterable[Entry] = (entry for pending in unapplied for entry in pending.entries)
         # A follower can apply a new permission, and accept a write that needs it, before the leader has applied it.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
             entries = _without_denied(entries, auth)

@@ -92,7 +92,7 @@ class PostRunChecker:
             lock.check(model)
         # Each waiter's key is attached to a lease, so no waiter may remain once all leases have ended.
         if not self._state_checker.leases.active:
-            lock.check_no_waiters(model)
+            lock.check_no_waiters(model)  # the model is now in its final state
 
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         """Convert a decided value and its results to model commands.

@@ -35,9 +35,14 @@ T = TypeVar("T")
 
 
 class SimulatedNode(ClientRequests):
-    """Serves each call in a task, in place of the server's gRPC services. `wake` schedules a loop iteration.
+    """The client-facing side of a simulated node.
 
-    It is also the services' backend, and reports to `checker` what it is asked and what it answers.
+    It replaces the server's gRPC layer, by running each client call in a task. It is also the `Backend` through which
+    the production services reach the replica.
+
+    Args:
+        checker: Is told about the backend's requests and their results.
+        wake: Schedules an iteration of the node's loop.
     """
 
     def __init__(
@@ -61,10 +66,10 @@ class SimulatedNode(ClientRequests):
         kv = KvService(backend)
         self._locks = LockService(kv, WaitQueues(backend, kv, LeaseService(backend), WatchService(backend)))
         self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
-        self._responders: dict[Hashable, Callable[[Any], None]] = {}  # of the calls that a client still waits for
+        self._responders: dict[Hashable, Callable[[Any], None]] = {}  # only for calls whose client still waits
         self._session_writes: dict[tuple[int, int], asyncio.Future[Result]] = {}  # by (session, sequence number)
         self._notified_applied_end = self.store.applied_end
-        self._has_ended = False
+        self._has_process_ended = False
 
     # The backend
 
@@ -126,8 +131,10 @@ class SimulatedNode(ClientRequests):
 
     # Calls
 
-    def start(self, key: Hashable, serve: Callable[[], Awaitable[T]], respond: Callable[[T | Unknown], None]) -> None:
-        """Run `serve` in a task, and pass its result to `respond`. `abandon(key)` cancels the task."""
+    def start(
+        self, call_id: Hashable, serve: Callable[[], Awaitable[T]], respond: Callable[[T | Unknown], None]
+    ) -> None:
+        """Run `serve` in a task, and pass its result to `respond`. `abandon(call_id)` cancels the task."""
 
         async def run() -> T | Unknown:
             try:
@@ -135,19 +142,19 @@ class SimulatedNode(ClientRequests):
             except ApiError as error:
                 return Unknown(error.message)
 
-        self._tasks[key] = self._loop.create_task(run())
-        self._responders[key] = respond
-        self._tasks[key].add_done_callback(partial(self._on_done, key))
+        self._tasks[call_id] = self._loop.create_task(run())
+        self._responders[call_id] = respond
+        self._tasks[call_id].add_done_callback(partial(self._on_done, call_id))
         self.has_work = True
         self._wake()
 
-    def abandon(self, key: Hashable, reason: str) -> None:
+    def abandon(self, call_id: Hashable, reason: str) -> None:
         """Answer a call with an unknown outcome and cancel its task, unless it has been answered."""
-        respond = self._responders.pop(key, None)
+        respond = self._responders.pop(call_id, None)
         if respond is not None:
             respond(Unknown(reason))
-        if key in self._tasks:
-            self._tasks[key].cancel()
+        if call_id in self._tasks:
+            self._tasks[call_id].cancel()
             self.has_work = True
             self._wake()
 
@@ -218,11 +225,11 @@ class SimulatedNode(ClientRequests):
         ttls_s = await self.keep_alive([lease_id])
         return LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttls_s[lease_id], 0))
 
-    def _on_done(self, key: Hashable, task: "asyncio.Task[Any]") -> None:
-        del self._tasks[key]
-        if not (self._has_ended or task.cancelled()):
+    def _on_done(self, call_id: Hashable, task: "asyncio.Task[Any]") -> None:
+        del self._tasks[call_id]
+        if not (self._has_process_ended or task.cancelled()):
             reply = task.result()  # raises what a checker has found, even in an abandoned call
-            respond = self._responders.pop(key, None)
+            respond = self._responders.pop(call_id, None)
             if respond is not None:
                 respond(reply)
 
@@ -236,7 +243,7 @@ class SimulatedNode(ClientRequests):
     # The node's loop
 
     def begin_iteration(self) -> None:
-        """Let the calls that have arrived make their requests."""
+        """Run the tasks that are ready, so that new client calls submit their requests to the replica."""
         self._loop.run_ready()
         self.has_work = False
 
@@ -253,17 +260,17 @@ class SimulatedNode(ClientRequests):
 
     def end(self) -> None:
         """Cancel all tasks as a crash would, without responding to clients or deleting lock keys."""
-        self._has_ended = True
+        self._has_process_ended = True
         for task in self._tasks.values():
             task.cancel()
         self._loop.run_ready()
 
     def reset_connections(self) -> None:
         """Tell the waiting clients that the process has ended."""
-        for key in list(self._responders):
-            self.abandon(key, "the node's process ended")
+        for call_id in list(self._responders):
+            self.abandon(call_id, "the node's process ended")
 
     def _wake_loop(self, requests: int = 0) -> None:
-        if self._has_ended:  # A cancelled lock call would wait for ever for the deletion of its key.
+        if self._has_process_ended:  # A cancelled lock call would wait for ever for the deletion of its key.
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
         super()._wake_loop(requests)

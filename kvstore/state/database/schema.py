@@ -199,8 +199,9 @@ def _create_views(connection: sqlite3.Connection) -> None:
         " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
 
-    cap = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
-    time_ms = f"nullif(min(time_ms, ifnull(({cap}), time_ms)), 0)"
+    # A row's time is capped by the next time reset, if any (see `kvstore.state.stamps`). A time of 0 is shown as NULL.
+    reset_time_ms = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
+    time_ms = f"nullif(min(time_ms, ifnull(({reset_time_ms}), time_ms)), 0)"
     connection.execute(
         "CREATE VIEW history AS"  # noqa: S608 - constants
         " SELECT id, revision, CASE WHEN version = 0 THEN 'delete' ELSE 'put' END AS operation,"

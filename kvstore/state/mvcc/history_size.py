@@ -1,15 +1,16 @@
-"""The size of the history, by the revision whose compaction frees it.
+"""Estimates how many bytes of history a compaction at a given revision would free.
 
-A row becomes history when a later one supersedes it, and a tombstone at once. The key index sees both happen, also
-while it is loaded, so it does the counting and nothing is stored. Like garbage collection, the count is local to a
-replica: no command's result may depend on it.
+A row counts as history once a later row of its key supersedes it. A tombstone counts as soon as it is written. The key
+index reports both events, and reports them again when it is loaded from the database, so the count need not be stored.
+
+Like garbage collection, the count is local to a replica: no command's result may depend on it.
 """
 
 from bisect import bisect_left, bisect_right
 from typing import Final
 
 ROW_OVERHEAD_BYTES: Final = 120
-"""About the least that a row takes in the file, apart from its key, which it holds twice, and its value."""
+"""The approximate minimum size of a row in the file, excluding its value and the two copies of its key."""
 
 _RESOLUTION: Final = 1024  # a size is exact to about this fraction of the whole
 
@@ -25,7 +26,8 @@ class HistorySize:
     def __init__(self) -> None:
         self.total_bytes = 0
         self.next_mark_bytes = 0
-        # The first mark is where garbage collection has got to.
+        # Mark i says that `total_bytes` was `_totals[i]` at `_revisions[i]`.
+        # The history up to the first mark has been garbage-collected.
         self._revisions = [0]
         self._totals = [0]
 
@@ -57,13 +59,14 @@ class HistorySize:
         return self.total_bytes - self._totals[self._last_mark(revision)]
 
     def garbage_bytes(self, revision: int) -> int:
-        """Return how much a compaction at `revision` frees and garbage collection has yet to delete."""
+        """Return the size of the history that a compaction at `revision` frees, less what is already deleted."""
         return self._totals[self._last_mark(revision)] - self._totals[0]
 
     def revision_keeping(self, size_bytes: float) -> int:
-        """Return about the oldest revision whose compaction keeps at most `size_bytes`."""
+        """Return an estimate of the oldest revision at which a compaction keeps at most `size_bytes` of history."""
         index = bisect_left(self._totals, self.total_bytes - size_bytes)
         return self._revisions[min(index, len(self._revisions) - 1)]
 
     def _last_mark(self, revision: int) -> int:
+        """Return the index of the last mark at or before `revision`, or 0 if there is none."""
         return max(bisect_right(self._revisions, revision) - 1, 0)

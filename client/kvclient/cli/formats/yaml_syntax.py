@@ -219,7 +219,8 @@ class _Composer:
     def _array(self, parent: Any, path: Path) -> Array:
         items: list[Entry] = []
         for event in self._children(parent):
-            start = value_start = event.start_mark.index
+            start = event.start_mark.index
+            value_start = event.start_mark.index
             if not parent.flow_style:
                 value_start = self._skip(_UP_TO_DASH)
                 start = value_start - 1

@@ -459,7 +459,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def _send_pieces(self, pieces: list[bytes]) -> None:
         """Send a large body as fast as the socket takes it."""
-        start = size = 0
+        start = 0
+        size = 0
         for end, piece in enumerate(pieces, start=1):
             size += len(piece)
             if size >= _WRITE_BYTES or end == len(pieces):

@@ -32,6 +32,7 @@ from kvstore.admin.restore import restore
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
+from kvstore.state.restore import describe_restored_backup
 from kvstore.system.sqlite import find_page_error
 
 _COPY_ATTEMPTS: Final = 10
@@ -138,6 +139,8 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, LogM
 
 def check_log(data_dir: Path) -> CheckResult:
     """Verify the acceptor log's checksums, hash chain and high-water mark."""
+    if _is_freshly_restored(data_dir):
+        return CheckResult(name="acceptor log", ok=True, detail="none yet; the first start after a restore creates it")
     try:
         with open_verified_log(data_dir) as (connection, meta):
             count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
@@ -150,6 +153,19 @@ def check_log(data_dir: Path) -> CheckResult:
         detail=f"node {identity.node_id}, {count} records up to {last or meta.truncated_prefix.sequence}, "
         f"slots from {meta.truncated_prefix.first_slot}: checksums, hash chain and high-water mark verified",
     )
+
+
+def _is_freshly_restored(data_dir: Path) -> bool:
+    """Return whether a restore created the directory, and no node has started on it since."""
+    if any((data_dir / name).exists() for name in _LOG_FILES):
+        return False
+    try:
+        with closing(open_state_read_only(data_dir / "state.db")) as connection:
+            has_members = bool(connection.execute("SELECT 1 FROM configurations LIMIT 1").fetchall())
+            is_restored = bool(describe_restored_backup(connection))
+    except (sqlite3.Error, UnicodeDecodeError, StateUnusable):
+        return False  # `check_state` reports the damage
+    return is_restored and not has_members
 
 
 def check_state(

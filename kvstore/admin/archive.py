@@ -376,6 +376,11 @@ class Archive:
                     self._build(files, None, data_dir, progress, {})
             except _UnusableFile as error:
                 self._ignore(error.file, str(error))
+            except PrereleaseData as error:
+                base = files[0]
+                if self.planner().bases == [base]:  # no other base is left to verify
+                    raise
+                self._ignore(base, str(error))
             except _Unreplayable as error:
                 self._warn(str(error))
 

@@ -89,6 +89,20 @@ def test_kv_admin_refuses_an_archive(files: Path) -> None:
     check_refused(files, restore, f"{restore} --to 7", f"spans {files}/archive --verify")
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_files_after_a_prerelease_base_are_verified(files: Path, tmp_path: Path, is_damaged: bool) -> None:
+    archive = make_fixture.unpack(RELEASED, tmp_path / "released") / "archive"
+    old_base = next(files.glob("archive/*.base")).rename(archive / f"{1:016}-{1:016}-1-1.base")
+    segment = next(archive.glob("*.log"))
+    if is_damaged:
+        segment.write_bytes(segment.read_bytes()[:-1])
+    result = CliRunner().invoke(admin.cli, ["spans", str(archive), "--verify"])
+    assert result.exit_code == 1, result.output
+    assert result.stdout.startswith("from revision 3 ")
+    assert old_base.name in result.stderr
+    assert (segment.name in result.stderr) == is_damaged
+
+
 def test_servers_refuse_a_directory(old: Path, config_or_exit_status, monkeypatch, capsys) -> None:
     before = contents(old)
     peer = f"127.0.0.1:{free_base_port(nodes=1) + 1}"

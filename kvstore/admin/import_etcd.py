@@ -121,6 +121,8 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
     commands = []
     for role in roles:
         commands.append(AuthCommand(role_add={"name": role}))
+        if role == ROOT:
+            continue  # it allows everything, which a source may report as a range that is not valid in a grant
         for permission in source.auth.role_permissions(role):
             grant = {"permType": permission.access.upper(), "key": permission.key, "range_end": permission.range_end}
             commands.append(AuthCommand(role_grant_permission={"name": role, "perm": grant}))

@@ -171,6 +171,8 @@ def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_pa
             with pytest.raises(PermissionDenied):
                 app.put("app/key", "other")
         kv_admin("check", node.directory)
+        with connect(endpoint, "root", "new") as root:  # kvstore is a source too, and describes root's role differently
+            assert import_etcd(root, tmp_path / "kvstore.db").auth_enabled
 
 
 def test_etcd_does_not_count_all_remaining_keys_for_each_page(tmp_path: Path, monkeypatch) -> None:

@@ -71,6 +71,7 @@ _RELEASE_PREFIX: Final = "# release "
 _STORE_FILES: Final = ("acceptor.db", "high-water", "state.db", _KEPT_SETTINGS)
 _OWN_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|(owners\.)?lock|embedded\.toml"
+    r"|reset-root-password(\.tmp)?"
 )
 # What else a directory can hold before it has an acceptor log.
 _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")

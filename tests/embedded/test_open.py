@@ -21,6 +21,7 @@ import pytest
 from kvclient import JSON, AsyncClient, Client, KvError, Put, ResourceExhausted
 
 import kvstore
+from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli import server
 from kvstore.embedded import node as embedded_node
 from kvstore.net.ports import free_base_port
@@ -28,6 +29,7 @@ from kvstore.net.tls.authority import ensure_certificates
 from kvstore.server.config import ConfigError
 from kvstore.system import processes
 from tests.e2e.clusters import kv_admin
+from tests.releases import make_fixture
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = pytest.mark.e2e
@@ -289,6 +291,14 @@ def test_working_directory_is_not_guessed(tmp_path, monkeypatch, path, settings)
     with pytest.raises(kvstore.OpenError, match="absolute path"):
         kvstore.open(path, **settings)
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_restored_directory_opens_after_a_reset_of_the_root_password(tmp_path):
+    directory = make_fixture.unpack(Path(make_fixture.__file__).with_name("1.0.tar.xz"), tmp_path) / "imported"
+    schedule_root_password_reset(directory, "new")
+    with kvstore.open(directory):
+        block_until(lambda: not (directory / "reset-root-password").exists())
 
 
 def test_database_of_another_program_is_refused(tmp_path):

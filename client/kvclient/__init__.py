@@ -11,8 +11,8 @@ Use `Client` in blocking code and `AsyncClient` with asyncio:
 Retries never apply a write twice. If the client cannot determine whether a write was applied, it raises
 `UnknownOutcome`; any other error means that the write was not applied.
 
-This module has what an application creates and commonly catches. `kvclient.errors` has all errors, and
-`kvclient.types` the types of results and of objects such as locks.
+This module exports the classes that an application creates, and the errors that it commonly catches. All errors are in
+`kvclient.errors`. The types of results, and of objects such as locks, are in `kvclient.types`.
 """
 
 from kvclient.async_client import AsyncClient

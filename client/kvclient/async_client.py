@@ -1,6 +1,10 @@
-"""The asyncio client, which also implements the blocking one.
+"""`AsyncClient`, the asyncio client. Its methods also implement the blocking `Client`.
 
-The blocking client runs these methods without an event loop, so they may await nothing but the `Dispatcher`.
+Each method prepares its requests, and hands them to a `Dispatcher` for the I/O. The blocking client substitutes a
+dispatcher that blocks the calling thread, and runs these coroutines without an event loop. So the methods here must do
+all their waiting through the dispatcher.
+
+A *stored key* is a key as the server sees it, including the prefix of the client's namespace.
 """
 
 # ruff: noqa: SLF001  # a transaction is part of its client
@@ -77,7 +81,7 @@ def _check_revision(revision: int) -> None:
 
 
 class LocalReads(Protocol):
-    """Answers linearizable reads without a call where it can. An embedded store gives one to its clients."""
+    """Answers linearizable reads without a request where possible. An embedded store provides this to its clients."""
 
     def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:
         """Read one key without waiting. Return None if it does not exist, and False if the caller must use `read`."""
@@ -85,7 +89,7 @@ class LocalReads(Protocol):
     async def read(
         self, keys: Sequence[bytes], ask_node: Callable[[], Awaitable[list[KeyValue | None]]]
     ) -> list[KeyValue | None]:
-        """Return the pairs of `keys` at one revision, as `ask_node` would."""
+        """Read `keys` at one revision. `ask_node` fetches them from the server if they cannot be read locally."""
 
 
 class AsyncClient(Generic[V]):
@@ -149,8 +153,8 @@ class AsyncClient(Generic[V]):
     ) -> None:
         options = ClientOptions(timeout=timeout, ca_cert=ca_cert, cert=cert, key=key, user=user, password=password)
         if endpoints is None:
-            given = {name: value for name, value in options.items() if value is not None}
-            endpoints, options = parse_environment(cast("ClientOptions", given))
+            overrides = {name: value for name, value in options.items() if value is not None}
+            endpoints, options = parse_environment(cast("ClientOptions", overrides))
         credentials = Credentials(
             ca_cert=options.get("ca_cert"),
             cert=options.get("cert"),
@@ -335,15 +339,15 @@ class AsyncClient(Generic[V]):
         elif self._local_reads is None:
             kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
         else:
-            known = self._try_get(key, timeout)
-            if known is not False:
-                return self._decode(known)
+            local_kv = self._try_get(key, timeout)
+            if local_kv is not False:
+                return self._decode(local_kv)
             ask_node = partial(self._get_from_node, key, timeout)
             (kv,) = await self._local_reads.read([key], ask_node)
         return self._decode(kv)
 
     def _try_get(self, stored_key: bytes, timeout: Duration | None) -> KeyValue | Literal[False] | None:
-        """Return the result of a plain get if it is known at once, and otherwise False."""
+        """Try a local read. Return the entry, None if the key does not exist, or False if the answer is not at hand."""
         if timeout is not None:
             validate_timeout(timeout)
         return False if self._local_reads is None else self._local_reads.try_get(stored_key)
@@ -364,7 +368,7 @@ class AsyncClient(Generic[V]):
     ) -> list[KeyValue[V] | None]:
         """Read several keys at one revision, and return them in the given order, with None for each missing key.
 
-        The other arguments and the errors are those of `get`. Each 128 keys take one request.
+        The other arguments and the errors are the same as for `get`. One request is sent for every 128 keys.
         """
         if isinstance(keys, str | bytes):
             raise TypeError(f"keys must be a collection of keys, not the single key {keys!r}")
@@ -380,7 +384,7 @@ class AsyncClient(Generic[V]):
 
         try:
             return [self._decode(kv) for kv in kvs]  # copies each entry at most once
-        except UndecodableValue:
+        except UndecodableValue:  # decode again, so that a bad entry raises only when its value is read
             entries = (None if kv is None else calls.strip_namespace(kv, self.prefix) for kv in kvs)
             return [None if kv is None else decode_entry(self._values, kv) for kv in entries]
 
@@ -445,8 +449,8 @@ class AsyncClient(Generic[V]):
 
         Args:
             prefix: Watch all keys that start with `key`.
-            start_revision: First revision to deliver, or a time for the changes after it; 0 for changes made after the
-                watch starts.
+            start_revision: The first revision to deliver. If it is a time, the changes after that time are delivered.
+                With 0, only the changes made after the watch starts are delivered.
             prev_kv: Include the key's previous state in each event.
         """
         start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
@@ -507,7 +511,7 @@ class AsyncClient(Generic[V]):
         """Set the value of a key.
 
         Args:
-            lease: A lease, or its id, whose end deletes the key.
+            lease: A lease or a lease id. The key is deleted when that lease ends.
             ttl: Delete the key after this time; None for never. The key gets a new lease, which ends early if no key
                 is attached to it any more.
 
@@ -518,14 +522,14 @@ class AsyncClient(Generic[V]):
             UnknownOutcome: If the write may or may not have been applied.
         """
         key = self._key(key)
-        raw = encode_value(self._values, value)
+        raw_value = encode_value(self._values, value)
         if ttl is not None:
-            call = calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
+            call = calls.transaction(TransactionBuilder().then(Put(key, raw_value, lease, ttl)))
             txn_result = await self._run(call, timeout)
             return PutResult(txn_result.revision)
         if lease is not None and to_lease_id(lease):
-            return await self._run(calls.put(key, raw, lease=to_lease_id(lease)), timeout)
-        result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
+            return await self._run(calls.put(key, raw_value, lease=to_lease_id(lease)), timeout)
+        result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw_value), timeout)
         return result
 
     async def put_many(
@@ -544,19 +548,19 @@ class AsyncClient(Generic[V]):
         write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
 
         Args:
-            prune: A prefix of all the keys. The other keys under it are deleted, unless they have a lease.
+            prune: Also delete the keys under this prefix that are not in `values`, unless they have a lease.
 
         Raises:
             ValueError: If `values` is empty, or has a key that does not begin with `prune`.
         """
         reader = KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
-        raw = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
-        pruned = None if prune is None else to_bytes(prune)
+        raw_values = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
+        prune_prefix = None if prune is None else to_bytes(prune)
         base = None
         if unchanged_since is not None:
             base, _ = await self._resolve(unchanged_since, timeout)
 
-        work = put_many(reader, raw, prune=pruned, unchanged_since=base, dry_run=dry_run, atomic=atomic)
+        work = put_many(reader, raw_values, prune=prune_prefix, unchanged_since=base, dry_run=dry_run, atomic=atomic)
         plan = await self._dispatcher.run_on_loop(work)
         return decode_plan(self._values, plan)
 
@@ -599,11 +603,11 @@ class AsyncClient(Generic[V]):
             UnknownOutcome: If the write may or may not have been applied.
         """
         key = self._key(key)
-        raw = encode_value(self._values, new)
-        old = None if expected is None else encode_value(self._values, expected)
+        raw_new = encode_value(self._values, new)
+        raw_expected = None if expected is None else encode_value(self._values, expected)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         while True:
-            swap = calls.compare_and_swap(key, old, raw, ttl)
+            swap = calls.compare_and_swap(key, raw_expected, raw_new, ttl)
             result = await self._run(swap, remaining_s(deadline, monotonic()))
             if result.succeeded:
                 return True
@@ -614,7 +618,7 @@ class AsyncClient(Generic[V]):
             kv = await self._run(calls.get(key), remaining_s(deadline, monotonic()))
             if kv is None or not holds_value(self._values, kv, expected):
                 return False
-            old = kv.value
+            raw_expected = kv.value
 
     async def update(
         self, key: Text, function: AsyncUpdater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
@@ -650,8 +654,14 @@ class AsyncClient(Generic[V]):
         can_await: bool,
         keeps_lease: bool = False,
     ) -> V | None:
+        """Implement `update`, and `incr` on servers without increments.
+
+        Args:
+            can_await: Whether `function` may return an awaitable. The blocking client has no loop to await it on.
+            keeps_lease: Apply `ttl` only if the key does not exist yet.
+        """
         caller = self._dispatcher.current_caller()
-        raw = self.namespace(b"", values=BYTES)
+        bytes_client = self.namespace(b"", values=BYTES)
         state = UpdateState(
             key,
             self._context.timeout_or_default(timeout),
@@ -670,14 +680,14 @@ class AsyncClient(Generic[V]):
                 if state.is_contended:
                     has_waited = True
                     await self._dispatcher.run_on_loop(state.wait_for_turn())
-                state.current = await raw.get(key, timeout=state.remaining_s())
+                state.current = await bytes_client.get(key, timeout=state.remaining_s())
                 # A transaction that meets a conflict returns the current value, so an immediate retry needs no read.
                 for _ in range(ATTEMPTS_PER_READ):
                     value: Any = function(state.value)
                     if can_await and inspect.isawaitable(value):
                         value = await state.await_before_deadline(value)
                     left_s = state.remaining_s()
-                    txn = state.build_txn(raw.txn(), value)
+                    txn = state.build_txn(bytes_client.txn(), value)
                     result = await txn.commit(timeout=left_s)
                     is_written = state.record_result(result)
                     if is_written:
@@ -715,10 +725,10 @@ class AsyncClient(Generic[V]):
                     raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
 
-            raw = self.namespace(b"", values=BYTES)
+            bytes_client = self.namespace(b"", values=BYTES)
             add = partial(_counter.add, by=by, endpoint=endpoint)
             left_s = remaining_s(deadline, monotonic())
-            stored = await raw._update(key, add, ttl, left_s, can_await=False, keeps_lease=True)
+            stored = await bytes_client._update(key, add, ttl, left_s, can_await=False, keeps_lease=True)
             return int(stored or 0)
         except (FailedPrecondition, OutOfRange) as error:
             message = f"cannot increment {to_printable(self._key(key))}: {error.message}"
@@ -739,8 +749,8 @@ class AsyncClient(Generic[V]):
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment. From before the last compaction, only the last put of
-                each key that still existed is retained.
+            since: Return only the changes after this moment. Changes before the last compaction are gone, except for
+                the last put of each key that existed at that compaction.
             timeout: Time limit per request in seconds.
 
         Raises:
@@ -775,7 +785,7 @@ class AsyncClient(Generic[V]):
         """Compare a key or prefix at two moments. A key that was changed and changed back does not differ.
 
         Args:
-            until: The new moment; by default the latest.
+            until: The moment to compare `since` with; by default the latest revision.
             prefix: Include all keys that start with `key`.
             timeout: Time limit per request in seconds.
 
@@ -844,7 +854,7 @@ class AsyncClient(Generic[V]):
         return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
     async def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
-        """Create a lease that, unlike one from `lease`, is not renewed automatically.
+        """Create a lease that is not renewed automatically. For automatic renewal, use `lease`.
 
         Args:
             ttl: Requested time to live in seconds. The server may grant more.
@@ -877,7 +887,10 @@ class AsyncClient(Generic[V]):
     async def get_lease(
         self, lease: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
     ) -> LeaseStatus | None:
-        """Look up a lease without renewing it, with its attached keys if `keys` is set. None if it does not exist."""
+        """Look up a lease without renewing it. Return None if it does not exist.
+
+        If `keys` is set, the result lists the keys that are attached to the lease.
+        """
         return await self._run_unary(time_to_live_call(to_lease_id(lease), keys=keys), timeout)
 
     async def list_leases(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
@@ -888,10 +901,10 @@ class AsyncClient(Generic[V]):
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
-            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate one.
+            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate lock.
             ttl: Seconds until the lock is released if its holder dies, at least 1.
-            timeout: How long to wait for other holders: 0 not at all, and None without limit. After that, `with`
-                raises `NotAcquired` and `acquire` returns False.
+            timeout: How long to wait for other holders. 0 does not wait, and None waits without limit. After the
+                timeout, `with` raises `NotAcquired` and `acquire` returns False.
         """
         return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
 
@@ -968,6 +981,7 @@ class AsyncClient(Generic[V]):
     # Helpers
 
     async def _run(self, call: Call[T], timeout: Duration | None) -> T:
+        """Execute a key-value call, on the session stream if possible."""
         result: T = await self._dispatcher.run_pipelined(PendingCall.from_call(call), timeout)
         return result
 
@@ -1002,6 +1016,7 @@ class AsyncClient(Generic[V]):
         )
 
     def _key(self, key: Text) -> bytes:
+        """Return the stored key for `key`."""
         return self.prefix + to_bytes(key)
 
     def _keys(self, key: Text, *, prefix: bool) -> KeyRange:

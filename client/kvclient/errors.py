@@ -65,10 +65,10 @@ class RetrySessionExpired(UnknownOutcome):
 
 
 class PartlyApplied(UnknownOutcome):
-    """A change in several steps failed after at least one step was written.
+    """A `rollback` or `put_many` with `atomic=False` failed after at least one of its transactions was written.
 
     Attributes:
-        revisions: The revisions of the steps that are known to be written. `rollback(changes=revisions)` undoes them.
+        revisions: The revisions that are known to be written. `rollback(changes=revisions)` undoes them.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str, revisions: tuple[int, ...] = ()) -> None:
@@ -86,7 +86,7 @@ class RequestRejected(KvError):
 class InvalidArgument(RequestRejected):
     """The request is invalid, for example an empty key, a duplicate key in a transaction or an oversized value.
 
-    As with etcd, a request that even exceeds gRPC's message limit raises `ResourceExhausted` instead.
+    As with etcd, a request so large that it exceeds gRPC's message limit raises `ResourceExhausted` instead.
     """
 
 
@@ -112,7 +112,7 @@ class Compacted(OutOfRange):
     To recover a watch, read the keys again and watch from that read's revision plus one.
 
     Attributes:
-        compact_revision: The oldest available revision, or 0 if unknown, as after a read.
+        compact_revision: The oldest available revision, or 0 if unknown. A failed read does not report it.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str, compact_revision: int = 0) -> None:

@@ -1,4 +1,7 @@
-"""Client settings from a URL or from environment variables."""
+"""Parses client settings from a URL or from environment variables, for `Client.from_url` and `Client.from_env`.
+
+Throughout this module, `overrides` are the keyword arguments that the user passed. They take precedence.
+"""
 
 import os
 from collections.abc import Callable
@@ -128,6 +131,7 @@ def _parse_query(query: str, overrides: ClientOptions) -> ClientOptions:
 
 
 def _parse(values: dict[str, str], sources: _Sources, overrides: ClientOptions) -> ClientOptions:
+    """Convert URL parameters or environment variables to options. Skip empty values and overridden options."""
     options = {}
     for name, (option, parse) in sources.items():
         if values.get(name) and option not in overrides:

@@ -1,6 +1,11 @@
 """How requests reach a server. Nothing here is public.
 
-A request (`calls`) goes to the `manager`, which batches it on the `session` stream or sends it as a `unary` RPC, with
-`failover` among the `endpoints` and `backoff` between attempts. `pool` dials and logs in, and `grpc` speaks the
-protocol. A blocking client reaches the manager through the `bridge`.
+A request passes through these modules:
+
+- `calls` builds the request, and later parses its response.
+- `bridge` carries the request to the event loop's thread, if the client is a blocking client.
+- `manager` chooses how to send the request: in a batch on the session stream (`session`), or as an RPC of its own
+  (`unary`).
+- `pool` connects to a server and logs in, and `grpc` implements the wire protocol.
+- After a failure, `retry` classifies the error, `failover` picks the next endpoint, and `backoff` computes the pause.
 """

@@ -1,11 +1,12 @@
-"""How long a client waits after failures, without I/O.
+"""Computes how long a client waits after failures, without I/O.
 
-Each request pauses between its attempts. Dials cost a server far more than attempts do, so each endpoint also has a
-`DialBackoff`, which all requests of the client share, as in gRPC's connection backoff
+There are two waits. First, each request pauses between its attempts. Second, each endpoint has a `DialBackoff`, because
+a *dial* (opening a new connection) costs a server far more than a request does. All requests of the client share that
+object, as in gRPC's connection backoff
 (https://github.com/grpc/grpc/blob/master/doc/connection-backoff.md).
 
-Both waits are limited by the request's *patience*, the longest pause that it can afford. A caller that is waiting has
-little patience, a running watch has much, and the patience of a renewal shrinks as its lease runs out.
+Both waits are limited by the request's *patience*, the longest pause that the request can afford. Patience is short if
+a caller is waiting for the result, and long for a running watch. For a lease renewal, it shrinks as the lease runs out.
 """
 
 import math
@@ -36,9 +37,9 @@ class DialBackoff:
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
-        self._intervals = 0
-        self._started_at = -math.inf
-        self._jitter = 1.0
+        self._intervals = 0  # how many intervals have started since the last `reset`
+        self._started_at = -math.inf  # the start of the current interval; -inf if there is none
+        self._jitter = 1.0  # a random factor on the length of the current interval
 
     @property
     def is_active(self) -> bool:
@@ -62,7 +63,8 @@ class DialBackoff:
         A request pauses for at least half its patience at each endpoint. The longest interval equals one round of such
         pauses, so any number of requests together dial about as often as a single request would.
         """
-        # A sole endpoint may be a balancer that has yet to notice a dead node. Only another dial gets past that node.
+        # A sole endpoint may be a load balancer that still routes some connections to a dead node. Only another dial
+        # can reach a healthy node, so the first interval is short.
         has_no_alternative = endpoint_count == 1 and not is_connected
         first_s = BACKOFF_INITIAL_S / 2 if has_no_alternative else CALLER_PATIENCE_S
         doubled_s = first_s * 2.0 ** min(self._intervals - 1, _DOUBLINGS_MAX)

@@ -3,8 +3,9 @@
 The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
 thread or a gevent greenlet.
 
-`Bridge.run` blocks on any coroutine. `Bridge.execute` hands a key-value call to the session stream without a task. In
-paired runs, a get through `run` took 1.3 times the client's CPU time from one thread, and 2.5 times from 32.
+There are two ways to make a call. `Bridge.run` runs any coroutine as an asyncio task. `Bridge.execute` is a fast path
+for key-value calls, which hands them to the session stream without a task. In benchmarks, a get through `run` cost 1.3
+times as much client CPU time as through `execute` with one calling thread, and 2.5 times as much with 32.
 """
 
 import asyncio
@@ -106,13 +107,17 @@ class Bridge:
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
         self._loop: _Loop | None = None
+
+        # Calls in progress.
         self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
         self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
+
+        # The chain of wakeups.
         self.finished: list[_Waiter] = []  # callers that got their result in this iteration of the loop
         self._ready: deque[_Waiter] = deque()  # callers that wait to be woken
-        self._drain_scheduled = False
+        self._drain_scheduled = False  # whether the loop has been notified to empty the inbox
         self._is_concurrent = False  # whether the last response batch woke several callers
-        self._closer: _Waiter | None = None
+        self._closer: _Waiter | None = None  # the caller of `close`, if it waits for the thread to end
         return inherited
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -171,6 +176,7 @@ class Bridge:
             closer.wait()
 
     def _start(self) -> "_Loop":
+        """Return the event loop, starting its thread if necessary. The caller must hold `_lock`."""
         if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
             raise ClientClosed
         if self._loop is None:
@@ -181,6 +187,7 @@ class Bridge:
         return self._loop
 
     def _schedule(self, callback: Callable[..., None], *arguments: object) -> None:
+        """Have the background thread run `callback`. Do nothing if the loop has not started or is closed."""
         try:
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(callback, *arguments)
@@ -208,6 +215,7 @@ class Bridge:
     # The methods below run on the background thread.
 
     def _run_loop(self, loop: asyncio.AbstractEventLoop, fork_lock: Any) -> None:
+        """Run the loop until `close` stops it. Then shut down, and wake all callers that are still blocked."""
         with fork_lock:
             process.fork_locks.add(fork_lock)
             try:
@@ -252,6 +260,7 @@ class Bridge:
             self._wake_next()
 
     def _drain_inbox(self) -> None:
+        """Submit the calls in the inbox to the pipeline, and send them."""
         # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
         queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
         while len(self._inbox) > queue_length:
@@ -273,6 +282,7 @@ class Bridge:
             pipeline.flush()
 
     def _abandon(self, call: PendingCall) -> None:
+        """Tell the pipeline that the caller was interrupted, and no longer waits for `call`."""
         with suppress(ClientClosed):
             pipeline = self._connections.pipeline()
             if pipeline is not None:
@@ -280,7 +290,10 @@ class Bridge:
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """Calls `on_notified` after any thread calls `notify`. With `call_soon_threadsafe`, a lone get costs 7% more."""
+    """An event loop that calls `on_notified` after any thread calls `notify`.
+
+    `call_soon_threadsafe` would do the same job, but makes a single get 7% more expensive.
+    """
 
     time = staticmethod(monotonic)
 
@@ -347,7 +360,13 @@ class _GreenletLock:
 
 
 class _Waiter:
-    """A minimal future for one blocked caller. `wakes_next` is true if that caller continues the wakeup chain."""
+    """A minimal future for one blocked caller.
+
+    Attributes:
+        lock: Starts out held. The caller blocks on this lock, so releasing it wakes the caller.
+        wakes_next: Whether the caller, once woken, wakes the next caller in the chain that `Bridge` describes.
+        pid: The process in which the call was made.
+    """
 
     __slots__ = ("_bridge", "_is_done", "error", "lock", "pid", "value", "wakes_next")
 

@@ -1,6 +1,7 @@
 """Builds etcd v3 requests and parses their responses, without I/O.
 
-The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, which batches and deduplicates calls.
+Most functions here return a `Call`, which the client passes to its `ConnectionManager`. The same `Call` can be sent as
+a unary RPC or on the session stream, kvstore's own RPC that batches and deduplicates calls.
 """
 
 import secrets
@@ -37,10 +38,12 @@ _Keyed = TypeVar("_Keyed", Comparison, Operation[Any])
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 TXN_METHOD: Final = PATHS["KV/Txn"]
+TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, here and in etcd
+
+# The page sizes of a `Scan`.
 PAGE_BYTES: Final = 1 << 20
 FIRST_PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
-TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, here and in etcd
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +88,7 @@ def get(key: Text, *, revision: int = 0, serializable: bool = False) -> Call[Key
 
 
 def get_many(keys: list[bytes], *, revision: int, serializable: bool) -> Call[TxnResult]:
+    """Build a Txn call that reads each of `keys`."""
     reads = (rpc.RangeRequest(key=key, revision=revision, serializable=serializable) for key in keys)
     request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
     parse = partial(_parse_txn, b"")
@@ -136,6 +140,7 @@ def range_(
 
 
 def status(endpoint: str) -> Call[EndpointStatus]:
+    """Build a Status call. `endpoint` only labels the result."""
 
     def parse(response: rpc.StatusResponse) -> EndpointStatus:
         return EndpointStatus(
@@ -208,6 +213,8 @@ def new_lease_id() -> int:
 
 
 def grant_call(ttl_s: int, *, lease_id: int, ends_with_keys: bool = False) -> Call[LeaseStatus]:
+    """Build a LeaseGrant call. With `ends_with_keys`, kvstore ends the lease once its last key is gone."""
+
     def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
 
@@ -216,6 +223,7 @@ def grant_call(ttl_s: int, *, lease_id: int, ends_with_keys: bool = False) -> Ca
 
 
 def revoke_call(lease_id: int) -> Call[int]:
+    """Build a LeaseRevoke call, whose result is the store's revision."""
     request = rpc.LeaseRevokeRequest(ID=lease_id)
     method = PATHS["Lease/LeaseRevoke"]
     return Call(method, request, rpc.LeaseRevokeResponse, lambda response: response.header.revision, is_read=False)
@@ -246,6 +254,7 @@ def transaction(builder: TransactionBuilder[Any]) -> Call[TxnResult]:
 
 
 def grant_operation(ttl_s: int, lease_id: int, *, ends_with_keys: bool = False) -> rpc.RequestOp:
+    """Build a transaction operation that grants a lease. This is a kvstore extension."""
     grant = rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s, ends_with_keys=ends_with_keys)
     return rpc.RequestOp(request_lease_grant=grant)
 
@@ -256,7 +265,7 @@ def grants(branch: Iterable[rpc.RequestOp]) -> dict[int, rpc.LeaseGrantRequest]:
 
 
 def without_grants_and_counts(txn: rpc.TxnRequest) -> rpc.TxnRequest:
-    """Return a copy of `txn` without its lease grants and a lock's count, which are kvstore's extensions."""
+    """Return a copy of `txn` without two extensions that etcd lacks: lease grants, and the counts that locks use."""
 
     def strip(branch: Iterable[rpc.RequestOp]) -> list[rpc.RequestOp]:
         return [op for op in branch if op.WhichOneof("request") not in ("request_lease_grant", "request_count")]
@@ -332,6 +341,7 @@ def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operatio
 
 
 def _parse_txn(namespace: bytes, response: rpc.TxnResponse) -> TxnResult:
+    """Convert a Txn response. Lease grants are left out of the results, because the user did not write them."""
     results = [_parse_operation(op, namespace) for op in response.responses if not op.HasField("response_lease_grant")]
     return TxnResult(succeeded=response.succeeded, results=tuple(results), revision=response.header.revision)
 

@@ -1,4 +1,8 @@
-"""The client's monotonic clock. Tests often freeze `time.monotonic`, which would make every timeout infinite."""
+"""The client's monotonic clock.
+
+An application's tests often freeze `time.monotonic`, which would make every timeout infinite. So the client reads the
+system's clock through `time.clock_gettime` where that function exists.
+"""
 
 import time
 from collections.abc import Callable

@@ -1,20 +1,20 @@
-"""What a client remembers about the keys whose updates have conflicted."""
+"""The backoff state for a key whose read-modify-write updates have conflicted, as used by `recipes._update`."""
 
 import asyncio
 from typing import Final
 
 from kvclient._connection.clock import monotonic
 
-WINDOW_MIN_S: Final = 0.002
-_CONTENTION_MEMORY_S: Final = 1.0
+WINDOW_MIN_S: Final = 0.002  # the initial value of `Contention.window_s`
+_CONTENTION_MEMORY_S: Final = 1.0  # how long an unused `Contention` is kept
 
 
 class Contention:
-    """A client's updates of one key, from their first conflict until the key has been left alone for a second.
+    """Coordinates a client's updates of one key, from their first conflict until the key has been idle for a second.
 
     The updates take turns in arrival order, so that they do not conflict with each other. To avoid conflicts with other
     clients, an update waits a random time of up to `window_s` before each read, and conflicts widen that window. A
-    client that has just won waits too, or the clients that have just lost would lose again.
+    client whose last update succeeded waits too. Otherwise it would keep beating the clients that are backing off.
     """
 
     def __init__(self) -> None:

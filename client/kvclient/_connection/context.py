@@ -1,4 +1,8 @@
-"""A client's settings, and the state that its calls share: the endpoints and the cluster id."""
+"""A client's settings, and the state that its calls share: the endpoints and the cluster id.
+
+Each client has one `ClientContext`, which also derives the timeouts for connecting and failing over from the timeout
+that the user chose. A *stall* is a period in which a server has requests in flight but sends nothing.
+"""
 
 import math
 import random
@@ -67,11 +71,11 @@ class ClusterIdentity:
         """
         if not cluster_id:
             return
-        old = self.id
+        previous_id = self.id
         self.id = cluster_id
-        if old not in (0, cluster_id):
+        if previous_id not in (0, cluster_id):
             for listener in list(self.id_change_listeners):
-                listener(cluster_change_failure(old=old, new=cluster_id, endpoint=endpoint))
+                listener(cluster_change_failure(old=previous_id, new=cluster_id, endpoint=endpoint))
         if expected not in (0, cluster_id):
             raise to_error(cluster_change_failure(old=expected, new=cluster_id, endpoint=endpoint))
 
@@ -80,13 +84,16 @@ class ClientContext:
     """A client's settings and the state shared by its calls.
 
     Attributes:
-        endpoints: In the user's order, and never empty. The list is updated in place.
+        endpoints: The servers' addresses, in the user's order. The list is never empty, and is updated in place.
         shuffles_endpoints: Whether requests take the endpoints, and the addresses of a name, in a random order.
-        preferred_endpoint: Where the next request starts, or empty for the first endpoint in that order.
+        preferred_endpoint: The endpoint that the next request tries first. If empty, the request starts at the
+            beginning of the failover order.
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
-        latest_key_check: From the latest read of a holder's key. It saves the client's mirrors a read of their own.
-        check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
+        latest_key_check: The store's revision when the client last checked that a key it holds, such as a lock's,
+            still exists. A `Mirror` uses this revision to confirm that it is current without sending a read.
+        check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to
+            refuse the connection.
         is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
             move to the leader, and gives the session up when it closes.
     """
@@ -117,7 +124,7 @@ class ClientContext:
         if refresh_interval_s and self.credentials.user and not self.uses_tls:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
 
-        self._advertised: set[str] = set()
+        self._advertised: set[str] = set()  # the voters' addresses in the latest member list
         self.shuffles_endpoints = shuffles_endpoints
         self.preferred_endpoint = ""
         self._failover_order: list[str] = []  # updated in place, so that running calls and watches see the change
@@ -127,12 +134,13 @@ class ClientContext:
         self.is_transient = False
 
         self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
-        share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
-        self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
+        # Leave time to try every endpoint, and one of them again.
+        per_attempt_s = self.timeout_s / (len(self.endpoints) + 1)
+        self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, per_attempt_s))
         # Failing over during a slow login gains little: the call would wait for the same login at the next endpoint,
         # which may not know the new token yet.
         self.login_wait_s = max(self.connect_timeout_s, self.timeout_s / 2)
-        self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
+        self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, per_attempt_s))
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
         self.stall_timeout_s = STALL_TIMEOUT_SINGLE_S if is_single else self._failover_timeout_s
         self.rng = random.Random()  # noqa: S311  # only for spreading load
@@ -145,7 +153,7 @@ class ClientContext:
             self.preferred_endpoint = ""
 
     def set_endpoints(self, endpoints: Iterable[str]) -> None:
-        """Replace the endpoints, also for running requests. Those that remain keep their order of failover."""
+        """Replace the endpoints, also for running requests. New endpoints go to the end of the failover order."""
         self.endpoints[:] = dict.fromkeys(endpoints)
         remaining = [endpoint for endpoint in self._failover_order if endpoint in self.endpoints]
         added = [endpoint for endpoint in self.endpoints if endpoint not in remaining]
@@ -203,7 +211,10 @@ class ClientContext:
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
     def on_moved(self, *, old: str, new: str) -> None:
-        """Let new requests follow a watch that has left their endpoint, so that one new connection serves them all."""
+        """Note that a watch has moved from endpoint `old` to `new`.
+
+        If new requests were starting at `old`, they follow the watch, so that one new connection serves them all.
+        """
         if self.preferred_endpoint == old:
             self.preferred_endpoint = new
 

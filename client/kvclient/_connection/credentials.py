@@ -1,4 +1,8 @@
-"""A client's certificates and password, and explanations of TLS failures."""
+"""A client's certificates and password, and explanations of TLS failures.
+
+Certificates can be rotated while a client runs. Before the connection pool connects, it calls `read_files` on a
+separate thread, and passes the result to `reload_if_changed`.
+"""
 
 import logging
 import os
@@ -66,7 +70,7 @@ class Credentials:
         self.user = user
         self.password = password
         self._context: ssl.SSLContext | None = None
-        self._contents = self.read_files()
+        self._contents = self.read_files()  # kept to detect that a file has changed
         if ca_cert or cert:
             self._context = self._load()
 
@@ -77,16 +81,22 @@ class Credentials:
         return self._context
 
     def read_files(self) -> list[bytes]:
-        """Return the contents of the files, or nothing if one is unreadable. This blocks if their mount hangs."""
+        """Return the contents of the certificate and key files, or an empty list if any file is unreadable.
+
+        This call blocks for as long as the file system hangs.
+        """
         try:
             return [Path(path).read_bytes() for path in (self.ca_cert, self.cert, self.key) if path]
         except OSError:
             return []
 
     def reload_if_changed(self, contents: list[bytes]) -> None:
-        """Load the files again if `read_files` has found a change. They are ignored while they are invalid.
+        """Reload the certificates if `contents`, a result of `read_files`, has changed.
 
-        This runs on the event loop, because a fork waits for that thread. Any other could be inside OpenSSL at a fork.
+        If the new files are invalid, the previous certificates stay in use.
+
+        Call this method on the event loop's thread, because a fork waits until that thread is idle. Any other thread
+        could be holding a lock inside OpenSSL when the process forks.
         """
         previous = self._contents
         self._contents = contents
@@ -97,6 +107,7 @@ class Credentials:
                 logger.warning("keeping the previous TLS certificates", extra={"error": str(error)})
 
     def _load(self) -> ssl.SSLContext:
+        """Build a TLS context from the files. Raise ValueError if a file cannot be used."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name; TLS 1.2 or later
         context.hostname_checks_common_name = False  # a common name identifies a user, who must not pose as a server
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone

@@ -1,4 +1,8 @@
-"""Parses endpoints, and chooses among a leader's addresses."""
+"""Parses endpoints, and chooses among a leader's addresses.
+
+An *endpoint* is a server's address, normalized to `host:port` or `unix:///path`. For example, `https://db1/` becomes
+`db1:2379`. A *hint* is an address of the leader, which another server sends to the client on the session stream.
+"""
 
 import ipaddress
 import os
@@ -33,7 +37,7 @@ def try_parse_endpoint(url: str) -> str | None:
 
 
 def _parse_endpoint(endpoint: str) -> str:
-    endpoint = re.sub(r"^\d+=", "", endpoint)  # as in the server's --peers
+    endpoint = re.sub(r"^\d+=", "", endpoint)  # drop a node id, as in the "1=host:port" of the server's --peers
     if re.fullmatch(r":?[0-9]+", endpoint):  # the resolver would take a number for an IPv4 address
         raise ValueError(f"endpoint {endpoint!r} is not host:port; did you mean localhost:{endpoint.lstrip(':')}?")
 
@@ -43,7 +47,7 @@ def _parse_endpoint(endpoint: str) -> str:
             raise ValueError(f"endpoint {endpoint!r} has no path; expected one such as unix:///run/kv.sock")
         return UNIX_SCHEME + os.path.abspath(rest)
 
-    if "@" in endpoint:  # not quoted, because it may hold a password
+    if "@" in endpoint:  # the error does not quote the endpoint, which may hold a password
         raise ValueError("an endpoint cannot contain a user or a password; pass them separately")
     if re.search(r"[\s;]", endpoint):
         raise ValueError(f"endpoint {endpoint!r} is not host:port; separate several endpoints with commas")
@@ -116,8 +120,8 @@ class LeaderHints:
 
     def choose_leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
         """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""
-        known = [address for address in addresses if address in self._endpoints]
-        for address in known or addresses:
+        configured_addresses = [address for address in addresses if address in self._endpoints]
+        for address in configured_addresses or addresses:
             ignored_until = self._bad_hints.get(address, now)
             if address != connected and now >= ignored_until:
                 return address

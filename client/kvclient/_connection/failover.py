@@ -1,7 +1,9 @@
-"""Whether, where and when a failed request is tried again, without I/O.
+"""Decides whether, where and when a failed request is tried again, without I/O.
 
-`next_step` is the policy for unary calls, the session stream, watches and downloads. `Failover` collects the facts for
-it, and takes the endpoints in turn.
+`next_step` is the retry policy for unary calls, the session stream, watches and downloads. Each request has a
+`Failover`, which records the request's failures, applies that policy, and cycles through the endpoints.
+
+A write is *in doubt* if an attempt has failed in a way that does not tell whether the write was applied.
 """
 
 import enum
@@ -46,9 +48,9 @@ class Request(enum.Enum):
 class Step(enum.Enum):
     """The action to take after a failure."""
 
-    RETRY = enum.auto()  # on the next endpoint
-    FAIL = enum.auto()  # with this failure
-    TIME_OUT = enum.auto()  # with the most informative failure so far
+    RETRY = enum.auto()  # try the next endpoint
+    FAIL = enum.auto()  # give up, and report this failure
+    TIME_OUT = enum.auto()  # give up, and report the most informative failure so far
 
 
 def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s: float) -> Step:
@@ -68,7 +70,7 @@ def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s
 
 
 class Failover:
-    """The attempts of one request. They take the endpoints in turn, with a backoff once all have failed."""
+    """Tracks the attempts of one request. It tries the endpoints in turn, and backs off once all have failed."""
 
     def __init__(self, endpoints: Sequence[str], *, rng: Random) -> None:
         self._endpoints = endpoints
@@ -94,18 +96,21 @@ class Failover:
         self.move_to(endpoint)
 
     def move_to(self, endpoint: str) -> None:
-        """Make `endpoint` the next to try, if it is in the list. A leader's advertised address may not be."""
+        """Make `endpoint` the next to try. Ignore an address that is not in the list, as a leader's address may be."""
         if endpoint in self._endpoints:
             self._index = self._endpoints.index(endpoint)
 
     def on_failure(
         self, failure: Failure, request: Request, *, left_s: float = math.inf, patience_s: float | None = None
     ) -> float:
-        """Return the seconds to wait before trying `endpoint`, or raise the `KvError` that ends the request.
+        """Record a failed attempt, and return the seconds to wait before the next attempt, at `self.endpoint`.
 
         Args:
             left_s: The time that is left for retries.
             patience_s: The upper limit on the backoff. The default is short, to suit a caller that is waiting.
+
+        Raises:
+            KvError: If the request must not be retried, or has no time left.
         """
         self._failure_count += 1
         self._most_informative = more_informative_failure(self._most_informative, failure)
@@ -114,7 +119,7 @@ class Failover:
             if leaves_write_in_doubt(failure):
                 self._in_doubt_failure = failure
 
-        rounds = self._failure_count // len(self._endpoints)
+        rounds = self._failure_count // len(self._endpoints)  # complete passes through the endpoints
         step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
         if step is Step.FAIL and is_rejection(failure):  # the endpoint works, so the next request starts there too
             if self._in_doubt_failure and failure.new_cluster_id:

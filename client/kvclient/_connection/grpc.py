@@ -1,14 +1,19 @@
 """gRPC over one HTTP/2 connection, built on `h2` and asyncio. Unlike grpcio, it works after a fork and with gevent.
 
-The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
-as values, and say whether the server can have seen the request.
+The connection pool creates each `Connection`, and opens a `Stream` on it for each RPC. Errors are returned as `Failure`
+values, which say whether the server can have seen the request. The wire format is described in
+https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 
-Two kinds of received frames bypass h2: DATA, which it would copy several times, and GOAWAY, after which it would reject
-the responses that are still due. This module therefore does the flow control for received data itself. In paired
-runs, DATA through h2 took 1.9 times the client's CPU time for a value of 1 MiB, and 1.4 times for a lone small get.
+Two kinds of received frames bypass h2:
 
-A large message may take long on a slow link, so `Stream.advanced_at` tells callers that it is still moving. Buffers and
-proxies hide how far an upload has come. It is therefore interspersed with *marks*, which the server must acknowledge.
+- DATA, because h2 would copy the payload several times. In benchmarks, that cost 1.9 times the client's CPU time for a
+  value of 1 MiB, and 1.4 times for a single small get. So this module does the flow control for received data.
+- GOAWAY, because h2 would then reject the responses that are still due.
+
+A large message may take long on a slow link, so `Stream.advanced_at` tells callers when the transfer last made
+progress. Buffers and proxies hide the progress of an upload. The client therefore inserts *marks* into the upload:
+empty SETTINGS frames, which the server must acknowledge. Each acknowledgement shows that the data before the mark has
+arrived.
 """
 
 import asyncio
@@ -47,7 +52,7 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
 FRAME_BYTES_MAX: Final = 120 << 10
-UPLOAD_PIECE_BYTES: Final = 128 << 10  # the distance between marks, and the most that waits in the kernel
+UPLOAD_PIECE_BYTES: Final = 128 << 10  # the distance between marks, and the limit on unsent data in the kernel
 SMALL_MESSAGE_BYTES: Final = 16 << 10  # such a message overtakes the uploads that wait for the socket
 STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
 
@@ -82,6 +87,7 @@ _READ_BUFFER_BYTES_MAX: Final = 2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 _STREAM_ID_MAX: Final = 2**31 - 1
+# The error code for a response that has an HTTP status but no gRPC status.
 _HTTP_STATUSES: Final = {
     b"401": Code.UNAUTHENTICATED,
     b"404": Code.UNIMPLEMENTED,
@@ -130,13 +136,16 @@ class Stream:
         self.marks_ahead = 0
         self.advanced_at = -math.inf
         self.connection = connection
+
+        # The response message that is being received.
         self._message_header = b""
         self._message_body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
-        self._messages: deque[bytes] = deque()
-        self._window_used_bytes = 0
+
+        self._messages: deque[bytes] = deque()  # complete messages that `read` has yet to return
+        self._window_used_bytes = 0  # bytes received since the stream's last WINDOW_UPDATE
         self._has_ended = False
         self._failure: Failure | None = None
-        self._reader: asyncio.Future[None] | None = None
+        self._reader: asyncio.Future[None] | None = None  # `read` waits on this for a message or the end of the RPC
 
     def __enter__(self) -> Self:
         return self
@@ -264,6 +273,7 @@ class Stream:
             self._end(None, reset=bool(self.unsent) or not self.is_request_complete)
 
     def _replenish_window(self) -> None:
+        """Let the server send more, once it has used a quarter of the stream's flow control window."""
         if self._window_used_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
             self.connection.send_window_update(self.id, self._window_used_bytes)
             self._window_used_bytes = 0
@@ -292,7 +302,8 @@ class Connection(asyncio.BufferedProtocol):
     Attributes:
         handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
         failure: Why the connection ended; None until then.
-        redirect: The family and address of the node's client port, if this turned out to be its local peer port.
+        redirect: If `address` turned out to be the peer port of a node on this machine, the family and address of
+            that node's client port. Otherwise None.
         task: Runs until the socket is closed.
     """
 
@@ -316,18 +327,20 @@ class Connection(asyncio.BufferedProtocol):
         self._tls = tls
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
-        # These two are set once connected, because they would be most of the cost of a refused dial.
+        # These two fields are set only once connected. Creating them here would be most of the cost of a refused dial.
         self._h2: H2Connection
         self._read_buffer: memoryview
         self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
 
         self._streams: dict[int, Stream] = {}
-        self._streams_max = 0
-        self.is_draining = False
+        self._streams_max = 0  # stays 0 until the handshake is done
+        self.is_draining = False  # see `drain`
         self._flush_scheduled = False
-        self._window_used_bytes = 0
+        self._window_used_bytes = 0  # bytes received since the connection's last WINDOW_UPDATE
         self._handshake_duration_s = 0.0
-        self._tick: asyncio.TimerHandle | None = None
+        self._tick: asyncio.TimerHandle | None = None  # the timer for the next `_check_liveness`
+
+        # The progress of uploads.
         self._is_socket_full = False
         self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
@@ -401,6 +414,7 @@ class Connection(asyncio.BufferedProtocol):
     # Connecting, and detecting a dead server
 
     async def _run(self) -> None:
+        """Connect, start the liveness checks, and wait until the socket is closed."""
         timer = self.loop.call_later(DEAD_AFTER_S, self._check_connected)
         try:
             protocol = 0 if self.endpoint.startswith(UNIX_SCHEME) else socket.IPPROTO_TCP
@@ -442,7 +456,10 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def _peer_port_hint(self) -> str:
-        """A suffix for handshake errors. A peer port with TLS rejects a client before it can identify itself."""
+        """A suffix for handshake errors, which suggests that the user may have named a peer port.
+
+        The client cannot know for sure: a peer port with TLS rejects the handshake before announcing what it is.
+        """
         is_client_port = self.endpoint.startswith(UNIX_SCHEME) or self.address[1] == DEFAULT_PORT
         return "" if is_client_port else " (or this may be a peer port, not a client port)"
 
@@ -473,6 +490,7 @@ class Connection(asyncio.BufferedProtocol):
                     stream.fail(Code.UNAVAILABLE, "the server is not responding")
 
     def _send_probe(self) -> None:
+        """Send a mark as a probe. Its timeout allows for the link's latency and for data that is still uploading."""
         latency_s = min(self._handshake_duration_s, PROBE_TIMEOUT_S)
         piece_bytes = UPLOAD_PIECE_BYTES if self._marks_acknowledged < self._marks_sent else 0
         upload_s = max(self._bytes_sent_since_receive, piece_bytes) / SLOW_LINK_BYTES_PER_S

@@ -1,7 +1,7 @@
 """Connection management, shared by `Client` and `AsyncClient`.
 
-The *session stream* is kvstore's RPC for batched, exactly-once calls. A `Pipeline` sends calls on that stream and
-receives their responses.
+Each client has one `ConnectionManager`, which chooses how a call is sent. The *session stream* is kvstore's RPC for
+batched, exactly-once calls. A `Pipeline` sends calls on that stream and receives their responses.
 
 Key-value calls and locks use the session stream if the server supports it; otherwise the client permanently falls back
 to standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
@@ -34,13 +34,16 @@ from kvclient.model.results import EndpointStatus
 
 T = TypeVar("T")
 
-INTERRUPTED_WAIT_S = 1.0  # how long to wait for a revocation after Ctrl-C, a cancellation or `close`
+INTERRUPTED_WAIT_S = 1.0  # how long to wait for a lease to be revoked after Ctrl-C, a cancellation or `close`
 
 _new_lock = unpatched_by_gevent("_thread", "allocate_lock")
 
 
 class Dispatcher(Protocol):
-    """Takes a client's work to its event loop: a `ConnectionManager`, or for `Client` a `BlockingDispatcher`."""
+    """Runs a client's calls on its event loop.
+
+    `AsyncClient` uses its `ConnectionManager` as the dispatcher. `Client` uses a `BlockingDispatcher`.
+    """
 
     async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
         """Execute a key-value call, on the session stream if possible."""
@@ -55,8 +58,9 @@ class Dispatcher(Protocol):
 class ConnectionManager:
     """Owns a client's connections, pipeline and background tasks.
 
-    They belong to one event loop. After that loop has closed, and in a forked child, the next call creates new ones.
-    Until then, a call from any other loop is refused before it has any effect.
+    The first call *binds* the client to the running event loop. While that loop is open, a call from any other loop is
+    refused before it has any effect. After the loop has closed, and in a forked child, the next call binds the client
+    again, with new connections.
     """
 
     def __init__(self, context: ClientContext, *, exactly_once: bool) -> None:
@@ -67,9 +71,9 @@ class ConnectionManager:
         self._tasks: set[asyncio.Task[None]] = set()
         # For each `interrupted_by_close` block: a future that is done when it ends, and a function that interrupts it.
         self._waits: dict[asyncio.Future[None], Callable[[], None]] = {}
-        self._is_closing = False
-        self._closed = False
-        self._binding = _new_lock()  # the loops of several threads may try to take the client at once
+        self._is_closing = False  # `close` has begun, but interrupted blocks may still make calls to clean up
+        self._closed = False  # no more calls are accepted
+        self._binding = _new_lock()  # the loops of several threads may try to bind the client at once
         self.contended_keys: dict[bytes, Contention] = {}
         objects_to_reset_after_fork.add(self)
 
@@ -83,6 +87,7 @@ class ConnectionManager:
         return self._unbind()
 
     def _unbind(self) -> object:
+        """Forget everything that belongs to the current event loop, and return the forgotten objects."""
         inherited = (self._pool, self._pipeline, self._tasks, self._waits)
         if self._pool is not None:
             self._pool.is_closed = True
@@ -121,6 +126,7 @@ class ConnectionManager:
             )
 
     def _leave_closed_loop(self) -> None:
+        """Unbind the client if its loop has closed. Raise RuntimeError if it is bound to another open loop."""
         self.check_loop()
         if self._pool is not None and self._pool.loop.is_closed():
             self._unbind()  # the connections of a closed loop are as unusable as those of a parent process
@@ -244,23 +250,23 @@ class ConnectionManager:
             return response.succeeded, call.parse(response)
 
         txn = calls.without_grants_and_counts(request)
-        plain = Call(call.method, txn, TxnResponse, parse, is_read=False)
+        etcd_call = Call(call.method, txn, TxnResponse, parse, is_read=False)
 
-        unused: set[int] = set()
+        unused_lease_ids: set[int] = set()
         try:
             for grant in leases.values():
                 left_s = remaining_s(deadline, monotonic())
                 await self.grant_lease(grant.ID, grant.TTL, left_s, ends_with_keys=grant.ends_with_keys)
             left_s = remaining_s(deadline, monotonic())
-            succeeded, result = await self.run_unary(plain, left_s, is_idempotent=is_idempotent)
-            used = success_leases if succeeded else failure_leases
-            unused = leases.keys() - used.keys()
+            succeeded, result = await self.run_unary(etcd_call, left_s, is_idempotent=is_idempotent)
+            used_leases = success_leases if succeeded else failure_leases
+            unused_lease_ids = leases.keys() - used_leases.keys()
         except RequestRejected:
-            unused = set(leases)
+            unused_lease_ids = set(leases)
             raise
         finally:
             if not is_idempotent:  # otherwise an earlier attempt may have used them
-                for lease_id in unused:
+                for lease_id in unused_lease_ids:
                     with suppress(KvError):
                         await self.run_unary(calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
         return result
@@ -314,7 +320,7 @@ class ConnectionManager:
 
         def interrupt() -> None:
             if task is not None and not task.cancelling():  # a second cancellation would interrupt the cleanup
-                scope.reschedule(0)
+                scope.reschedule(0)  # expire the timeout below now, which cancels the block
 
         try:
             async with asyncio.timeout(None) as scope:

@@ -1,4 +1,10 @@
-"""A client's connections: resolving and dialing endpoints, and logging in for the token that each RPC carries."""
+"""A client's connections: resolving endpoints, dialing (connecting to) them, and logging in.
+
+Every RPC starts with `ConnectionPool.open`, which adds the auth token. The pool has a `Channel` for each endpoint, and
+the channel holds that endpoint's connections. Callers report the outcome with `on_served` or `on_failure`, so that the
+channel can back off from a failing endpoint. `patience_s`, the longest pause that a request can afford, limits that
+backoff.
+"""
 
 import asyncio
 import math
@@ -36,7 +42,7 @@ from kvclient._connection.retry import (
 from kvclient.errors import ClientClosed, Code
 
 NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
-REFRESH_WAIT_S: Final = 0.25  # after this, a dial makes do with the addresses and certificates that it had before
+REFRESH_WAIT_S: Final = 0.25  # how long a dial waits for fresh addresses or certificates before it uses the old ones
 REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to notice that a server is back
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
@@ -62,15 +68,19 @@ class Channel:
         uses_tls = context.uses_tls and not endpoint.startswith(UNIX_SCHEME)
         self._tls = context.credentials if uses_tls else None
         self._context = context
+
+        # Recent failures.
         self._backoff = DialBackoff(context.rng)
         self._last_failure: Failure | None = None  # of the latest dial, or of an RPC since then
         self._suspect: Connection | None = None  # a connection on which an RPC has failed with UNAVAILABLE
+
+        # Dialing.
         self._is_default = context.has_default_endpoints and endpoint == DEFAULT_ENDPOINT
         self._dialing: asyncio.Task[Failure | None] | None = None
-        self._addresses: list[tuple[int, Any]] = []
+        self._addresses: list[tuple[int, Any]] = []  # (family, address) pairs from the latest successful lookup
         self._lookup = Refresher(partial(_look_up, endpoint))
         self._certificate_files = Refresher(context.credentials.read_files)
-        self._last_address: Any = None
+        self._last_address: Any = None  # the address of the latest successful dial
         self._is_closed = False
 
     @property
@@ -102,7 +112,10 @@ class Channel:
         return connection
 
     def leave_suspect(self, patience_s: float) -> None:
-        """Drain a suspect connection once the backoff is over: a balancer or a name may lead to a healthier node."""
+        """Drain the connection on which an RPC has failed with UNAVAILABLE, once the backoff allows a new dial.
+
+        If the endpoint is a load balancer or has several addresses, a new connection may reach a healthier node.
+        """
         if self._suspect is not None and self._may_dial(patience_s):
             self._suspect.drain()
             self._suspect = None
@@ -156,6 +169,7 @@ class Channel:
         )
 
     async def _dial_and_record(self) -> Failure | None:
+        """Dial, and set `_last_failure`, which calls receive during the backoff. Return the result of `_dial`."""
         self._backoff.start_interval(monotonic())
         failure = await self._dial()
         if failure is not None and self._is_default and failure.cause is not Cause.TLS_HANDSHAKE:
@@ -214,12 +228,16 @@ class Channel:
             self._tls.reload_if_changed(contents)
 
     def _abandon_handshakes(self) -> None:
+        """Close the connections that are still being set up."""
         for connection in self.connections:
             if not connection.handshake.done():
                 connection.drain()
 
     def _take_redirects(self) -> list[tuple[int, Any]]:
-        """Return the client ports that peer ports have named. Each is used once, since a restart may change it."""
+        """Return and forget the client addresses to which nodes redirected this client from their peer ports.
+
+        Each redirect is used only once, because a node's client port may change when the node restarts.
+        """
         redirects = [connection.redirect for connection in self.connections if connection.redirect]
         for connection in self.connections:
             connection.redirect = None
@@ -235,8 +253,8 @@ class Channel:
 
         wait_s = REFRESH_WAIT_S if self._addresses else None
         try:
-            found = await self._lookup.result(wait_s)
-            self._addresses = found or self._addresses
+            fresh_addresses = await self._lookup.result(wait_s)
+            self._addresses = fresh_addresses or self._addresses
         except OSError:
             if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
                 raise
@@ -337,7 +355,10 @@ class ConnectionPool:
         return failure
 
     def on_served(self, endpoint: str) -> None:
-        """Note that `endpoint` has served a request that needs a leader. This ends its backoff, and long pauses."""
+        """Note that `endpoint` has served a request that needs a leader.
+
+        If the endpoint was in backoff, the backoff ends, and the requests that wait in `pause` are woken.
+        """
         has_recovered = self.channels[endpoint].on_served()
         if has_recovered:
             self._recovery.set_result(endpoint)
@@ -392,6 +413,7 @@ class ConnectionPool:
         return self._login
 
     async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
+        """Authenticate and store the token. Return None on success, or if the server needs no login."""
         credentials = self.context.credentials
         request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
         response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
@@ -422,8 +444,11 @@ async def wait_in_ticks(
 ) -> None:
     """Wait for the first of `futures`, without counting the time by which the event loop runs late.
 
-    A handshake takes many passes of the loop. If a busy process blamed the server for that, it would dial others, and
-    become busier still.
+    The wait is split into ticks of `tick_s`. Each tick counts only its nominal length against `timeout_s`, however late
+    it ends. `deadline` is a hard limit.
+
+    A handshake takes many iterations of the loop, so it is slow in a busy process. If the client took that delay for a
+    slow server, it would dial other servers, and become busier still.
     """
     while timeout_s > 0 and monotonic() < deadline:
         wait_s = min(tick_s, timeout_s, deadline - monotonic())
@@ -434,6 +459,7 @@ async def wait_in_ticks(
 
 
 def _look_up(endpoint: str) -> list[tuple[int, Any]]:
+    """Resolve the endpoint's host name to unique (family, address) pairs. This call blocks."""
     getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
     records = getaddrinfo(*split_endpoint(endpoint), socket.AF_UNSPEC, socket.SOCK_STREAM)
     addresses = [(family, address) for family, *_, address in records]

@@ -1,4 +1,4 @@
-"""What the client needs to survive `fork` and gevent's monkey patching.
+"""Helpers for threads, tasks and sockets that keep a client working after `fork` and gevent's monkey patching.
 
 A forked child inherits the parent's sockets and the state of its clients, but not its threads. The child gives up the
 sockets without sending anything on them, and each client starts afresh.
@@ -77,14 +77,20 @@ async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 
 class Refresher(Generic[T]):
-    """Repeats a blocking call that may hang, such as a name lookup, on one thread at a time. Bound to one loop."""
+    """Runs a blocking function that may hang, such as a name lookup, on a separate thread.
+
+    At most one call runs at a time, so hanging calls do not pile up. An instance must be used on only one event loop.
+    """
 
     def __init__(self, function: Callable[[], T]) -> None:
         self._function = function
         self._call: asyncio.Task[T] | None = None
 
     async def result(self, timeout_s: float | None) -> T | None:
-        """Return the outcome of a call, or None after `timeout_s`. The call then goes on, for the next caller."""
+        """Call the function and return its result, or None after `timeout_s`.
+
+        A call that times out keeps running. The next caller gets the result of that call instead of starting another.
+        """
         if self._call is None:
             self._call = start_task(run_in_thread(self._function))
             self._call.add_done_callback(_mark_exception_retrieved)
@@ -129,7 +135,7 @@ fork_locks: set[Any] = set()
 """Reentrant locks that background threads hold while they work. A fork waits for them, so that the child inherits
 neither a half-updated watch nor a lock inside OpenSSL that nobody will release."""
 
-_pid = os.getpid()
+_pid = os.getpid()  # differs from the current pid in a forked child that has not reset its clients yet
 _sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}  # each socket's descriptor and its `fstat` result
 _inherited: list[object] = []  # keeps the results of `reset_after_fork` alive
 
@@ -169,13 +175,14 @@ def reset_clients_if_forked() -> None:
 
 
 def _pause_threads() -> None:
+    """Before a fork, wait until each background thread is idle, and keep it idle."""
     for lock in list(fork_locks):
         lock.acquire(timeout=_PAUSE_TIMEOUT_S)
 
 
 def _resume_threads() -> None:
     for lock in list(fork_locks):
-        with suppress(RuntimeError):  # not acquired
+        with suppress(RuntimeError):  # `_pause_threads` did not get this lock
             lock.release()
 
 

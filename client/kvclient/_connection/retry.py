@@ -1,5 +1,8 @@
 """Classifies failed attempts, so that `failover` can decide on a retry, and maps gRPC statuses to errors.
 
+Two classes of failure matter most. A *rejection* means that a working server refused the request and changed nothing. A
+failure leaves a write *in doubt* if the client cannot tell whether the write was applied.
+
 The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
 UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing by themselves. etcd's errors are recognized by their
 texts, and kvstore's own by their `Reason`.
@@ -18,19 +21,22 @@ TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one w
 
 CLOSED_DURING_CALL = "the client was closed during the call"
 
-# etcd's messages. Its API has no other way to tell these errors apart, so their wording is part of it.
+# etcd's error messages. Its API has no other way to tell these errors apart, so the wording is part of that API.
 AUTH_DISABLED = "etcdserver: authentication is not enabled"
 AUTH_FAILED = "etcdserver: authentication failed"
 PERMISSION_DENIED = "etcdserver: permission denied"
 INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error message
 STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-UNKNOWN_OPERATION = "etcdserver: key not found"  # its other cause is `ignore_value`, which this client never sends
+# etcd's answer to a transaction operation that it does not know. etcd also uses this message for a put with
+# `ignore_value`, but this client never sends that option.
+UNKNOWN_OPERATION = "etcdserver: key not found"
 NO_LEADER = "etcdserver: no leader"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
 SIZE_MESSAGE_PARTS = ("etcdserver: too many operations", "etcdserver: request is too large", "larger than max")
 
+# The tables below give the exception for a failure. A match by reason or message takes precedence over a match by code.
 _REJECTIONS_BY_REASON: dict[str, type[KvError]] = {
     Reason.CLUSTER_CHANGED: errors.ClusterChanged,
     Reason.TOO_EXPENSIVE: errors.TooExpensive,
@@ -100,7 +106,7 @@ def to_error(failure: Failure) -> KvError:
 
 
 def _specific_error_type(failure: Failure) -> type[KvError] | None:
-    """Return the error that the server's message, its reason or the client's own knowledge identifies, if any."""
+    """Return the exception type that the failure's message, reason or cause identifies, or None if they do not."""
     if failure.message in _ERRORS_BY_MESSAGE:
         return _ERRORS_BY_MESSAGE[failure.message]
     if failure.reason in _REJECTIONS_BY_REASON:
@@ -178,8 +184,8 @@ def is_rejection(failure: Failure) -> bool:
         return True
     if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
         # The size error means that the server discarded an oversized request. It cannot refer to the response to an
-        # applied write, because the client has no receive limit. The "r" is left out because some gRPC libraries
-        # capitalize it.
+        # applied write, because the client has no receive limit. The first letter of "received" is left out because
+        # some gRPC libraries capitalize it.
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)

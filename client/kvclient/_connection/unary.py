@@ -1,6 +1,9 @@
 """Sends one call as a unary RPC, to one endpoint after another until it is answered.
 
-A call that is safe to repeat is *hedged*: a slow attempt keeps running beside the next, and the first answer counts.
+`ConnectionManager` creates a `UnaryCall` for each call that does not use the session stream.
+
+A call that is safe to repeat is *hedged*: if an attempt is slow, it keeps running while the next endpoint is tried, and
+the first answer is used.
 """
 
 import asyncio
@@ -30,7 +33,14 @@ class Answer(NamedTuple, Generic[T]):
 
 
 class UnaryCall(Generic[T]):
-    """The attempts of one call. `ConnectionManager.run_unary` describes the arguments."""
+    """Makes the attempts of one call.
+
+    Args:
+        timeout_s: The time limit for all attempts together.
+        cluster_id: The only cluster that may execute the call, or 0 for any cluster.
+        is_idempotent: Whether a write may be retried even if an earlier attempt may have been applied.
+        patience_s: The longest pause between attempts. None means a short pause, for a caller that is waiting.
+    """
 
     def __init__(
         self,
@@ -56,7 +66,7 @@ class UnaryCall(Generic[T]):
             self._request = Request.WRITE
         self._failover = self._context.new_failover()
         self._hedged_attempts: set[asyncio.Task[Answer[T] | Failure]] = set()
-        self._streams: set[Stream] = set()  # of the attempts that have not failed
+        self._streams: set[Stream] = set()  # the streams of the attempts that have not failed
 
     async def run(self) -> Answer[T]:
         """Try the endpoints in turn, as long as that is safe and time is left. Raises `KvError` otherwise."""
@@ -79,7 +89,7 @@ class UnaryCall(Generic[T]):
         return outcome if isinstance(outcome, Failure) else outcome.result
 
     async def _prepare_retry(self, failure: Failure) -> None:
-        """Wait for the turn of the next endpoint, or raise the error that ends the call."""
+        """Record `failure` and pause before the next attempt, or raise the error that ends the call."""
         self._context.cluster.record_and_check_id(failure.new_cluster_id, endpoint=failure.endpoint)
         pause_s = self._failover.on_failure(failure, self._request, left_s=self._left_s(), patience_s=self._patience_s)
         await self._pool.pause(pause_s, self._failover)
@@ -90,7 +100,8 @@ class UnaryCall(Generic[T]):
         self._failover.move_to(endpoint)
         if self._call.needs_leader:
             self._pool.on_served(endpoint)
-            # etcd ignores the cluster id in the metadata, so check it here. It is too late to refuse a write.
+            # etcd ignores the cluster id in the metadata, so check it here. A write has already been applied by now, so
+            # only a read can still be refused.
             expected = self._cluster_id if self._call.is_read else 0
             self._context.cluster.record_and_check_id(answer.cluster_id, endpoint=endpoint, expected=expected)
 
@@ -107,8 +118,8 @@ class UnaryCall(Generic[T]):
             return await self._attempt(endpoint)
 
         self._hedged_attempts.add(asyncio.create_task(self._attempt(endpoint)))
-        share_s = self._left_s() / self._failover.untried_count
-        finished = await self._wait_for_attempts(share_s)
+        attempt_timeout_s = self._left_s() / self._failover.untried_count
+        finished = await self._wait_for_attempts(attempt_timeout_s)
         if not finished:
             return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
 

@@ -1,1 +1,1 @@
-"""The services of the server, other than reads and writes: leases, watches, history, members, users, maintenance."""
+"""The client side of the services beyond reads and writes: leases, watches, history, members, users, maintenance."""

@@ -1,8 +1,11 @@
-"""The transaction that commits a plan, and the comparisons that reject it if anything that the plan read has changed.
+"""Builds the transaction that commits a plan, for `plan.Planner`.
 
-A comparison of a range notices new keys but not deleted ones, so each permanent key also has a comparison of its own.
-Keys with a lease come and go all the time, which must not stop a plan. A range that holds only such keys is therefore
-just required to gain no permanent key.
+A *guard* is a condition that rejects the transaction if something that the plan has read has changed since. A key is
+*permanent* if it has no lease, and otherwise *leased*.
+
+A comparison over a range detects new keys but not deleted keys, so each permanent key also has a guard of its own.
+Leased keys, such as locks, come and go all the time, which must not stop a plan. For a range that holds only leased
+keys, the guard therefore requires only that no permanent key has appeared.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,7 +20,8 @@ from kvclient.model.results import KeyValue
 PARTS_MAX: Final = 40_000
 """The most comparisons and operations that kvstore accepts in one transaction, however it is configured."""
 
-# The list lengths of nested transactions add up toward the server's limit, so three levels of this length fit.
+# The most entries in each list of the tree that `build_txn` builds. The server adds up the list lengths along each path
+# of nested transactions, and compares the sum with its limit. Three levels of this length stay within that limit.
 _FAN_OUT: Final = TXN_OPERATIONS_MAX // 4
 _REVISION_MAX: Final = 2**63 - 1
 
@@ -26,7 +30,8 @@ class Guards:
     """The conditions of one transaction. Keys include the namespace.
 
     Attributes:
-        count: The number of conditions. Those beyond `PARTS_MAX` are only counted, because they cannot be sent.
+        count: The number of conditions. Beyond `PARTS_MAX`, conditions are counted but not stored, because the
+            transaction is then too large to send.
     """
 
     def __init__(self) -> None:
@@ -66,8 +71,9 @@ class Guards:
         """Build a transaction that runs `operations` if all conditions hold, and otherwise fails as `FutureRevision`.
 
         A flat transaction holds only 128 comparisons and operations, so they are spread over the leaves of a tree. A
-        failed comparison would skip only its own leaf. Each leaf therefore reads a future revision in that case:
-        kvstore and etcd choose and validate all branches before they write, so this read rejects the whole request.
+        failed comparison would normally skip only the operations of its own leaf. So the failure branch of each leaf
+        reads at a future revision, which is an error. kvstore and etcd choose and validate all branches before they
+        write, so this error rejects the whole request.
         """
         assert len(operations) <= len(self._compares) <= self.count <= PARTS_MAX
         nodes = []
@@ -92,6 +98,9 @@ class NewKeyGuard:
     neighboring permanent keys. A gap with leased keys gets its own condition. All the keys between two such gaps
     share one stricter condition, which fails on any put, even of a leased key.
 
+    For example, if `a`, `b` and `d` are permanent and `c` is leased, there are three conditions: no put up to and
+    including `b`, no permanent key between `b` and `d`, and no put from `d` on.
+
     Args:
         leased_gaps: The starts of the gaps in which leased keys have been seen; `add_key` extends the set. All attempts
             of a plan share it, because a lock that is free at `revision` may well be taken again before the commit.
@@ -101,8 +110,8 @@ class NewKeyGuard:
         self._guards = guards
         self._revision = revision
         self._end = keys.range_end
-        self._unguarded_start = keys.key
-        self._gap_start = keys.key
+        self._unguarded_start = keys.key  # the conditions added so far cover the range up to this key
+        self._gap_start = keys.key  # the key just after the latest permanent key
         self._leased_gaps = leased_gaps
 
     def add_key(self, key: bytes, *, is_leased: bool) -> None:
@@ -144,11 +153,13 @@ def overwritten_keys(response: rpc.TxnResponse) -> Iterator[KeyValue]:
 
 
 def _leaf(compares: Sequence[rpc.Compare], operations: Sequence[rpc.RequestOp]) -> rpc.TxnRequest:
+    """Build a transaction that runs `operations` if `compares` hold, and otherwise rejects the whole request."""
     reject = rpc.RequestOp(request_range=rpc.RangeRequest(key=compares[0].key, revision=_REVISION_MAX))
     return rpc.TxnRequest(compare=compares, success=operations, failure=[reject])
 
 
 def _reject_permanent_keys(keys: KeyRange) -> rpc.TxnRequest:
+    """Build a transaction that rejects the whole request if the range has a permanent key."""
     # An empty range is compared like one absent key, which has no lease, so it needs a second comparison.
     all_leased = rpc.Compare(key=keys.key, range_end=keys.range_end, target="LEASE", result="NOT_EQUAL", lease=0)
     is_empty = rpc.Compare(key=keys.key, range_end=keys.range_end, target="VERSION", result="EQUAL", version=0)

@@ -39,6 +39,7 @@ class Permission:
 
 
 def _key_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
+    """Return the keys that a permission covers, given the arguments of `grant_permission`."""
     if prefix and range_end:
         raise ValueError("prefix and range_end are mutually exclusive")
     if prefix:
@@ -204,6 +205,7 @@ class AsyncAuth:
         await self._call("RoleRevokePermission", request, timeout)
 
     async def _call(self, name: str, request: Message, timeout: Duration | None, *, is_read: bool = False) -> Any:
+        """Call the Auth method `name`, and return its protobuf response."""
         _, response_class = message_classes(f"Auth/{name}")
         call = Call(PATHS[f"Auth/{name}"], request, response_class, lambda response: response, is_read=is_read)
         return await self._connections.run_unary(call, timeout)

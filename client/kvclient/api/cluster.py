@@ -21,29 +21,34 @@ def _to_url(address: str, connections: ConnectionManager) -> str:
 
 
 def _name_nodes(members: Sequence[Member]) -> str:
+    """Return a phrase such as "node 1" or "nodes 1, 3"."""
     noun = "node" if len(members) == 1 else "nodes"
     ids = ", ".join(str(member.member_id) for member in members)
     return f"{noun} {ids}"
 
 
 def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | None:
-    """Return the state of an unfinished upgrade and its next step, or None if no member supports a newer version."""
+    """Describe an unfinished upgrade to an operator.
+
+    Returns:
+        Two messages: the state of the upgrade, and what to do next. None if no member supports a newer cluster version.
+    """
     newest = max((member.supported_version for member in members), default=0)
     current = max((member.cluster_version for member in members), default=0)
     if newest <= current:
         return None
     state = f"an upgrade from cluster version {current} to {newest} is pending, and can still be rolled back"
 
-    # A member without a name has never started, and cannot join later with an older release.
-    started = [member for member in members if member.name]
-    older = [member for member in started if 0 < member.supported_version < newest]
-    silent = [member for member in started if not member.supported_version]
+    # A member without a name has never started. It need not be upgraded, since it cannot join with an older release.
+    started_members = [member for member in members if member.name]
+    outdated_members = [member for member in started_members if 0 < member.supported_version < newest]
+    silent_members = [member for member in started_members if not member.supported_version]
 
     steps = []
-    if older:
-        steps.append(f"run the new release on {_name_nodes(older)} too")
-    if silent:
-        steps.append(f"start {_name_nodes(silent)} with the new release")
+    if outdated_members:
+        steps.append(f"run the new release on {_name_nodes(outdated_members)} too")
+    if silent_members:
+        steps.append(f"start {_name_nodes(silent_members)} with the new release")
     if steps:
         return state, f"{' and '.join(steps)}, then run kv-client finalize-upgrade"
     return state, "once you trust the new release, run kv-client finalize-upgrade"
@@ -126,6 +131,7 @@ class AsyncCluster:
         return await self._connections.run_unary(call, timeout)
 
     async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
+        """Call the Cluster method `name`, and return its protobuf response."""
         method = PATHS[f"Cluster/{name}"]
         _, response_class = message_classes(f"Cluster/{name}")
         call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)

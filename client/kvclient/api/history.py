@@ -1,11 +1,13 @@
-"""Looking back and undoing: the changes of a key, the difference between two revisions, and rollback.
+"""Implements `Client.history`, `Client.diff`, `Client.rollback` and `Client.revision_at`.
 
-All three are built on etcd's reads, watches and transactions, and need only the permissions for those requests.
-Only times and authors come from a service that etcd lacks.
+These calls are built on etcd's reads, watches and transactions, and need only the permissions for those requests. Past
+changes are *replayed* by a watch that starts at an old revision. Only their times and authors come from a service that
+etcd lacks.
 
-Compaction keeps the last put of each key that still exists. The server refuses to read at the revisions of these puts,
-but such a put proves the value of its key from then until the compaction. Nothing proves which keys a prefix had at a
-compacted revision, because those that were deleted have left no trace.
+Compaction keeps the last put of each key that still exists, called a *kept put* here. Suppose that a key was last
+written in revision 5, and the store is compacted at revision 9. The server refuses to read at revision 7. But a read at
+revision 9 shows `mod_revision` 5, which proves that the key had the same value at revision 7. This reasoning does not
+work for a prefix, because keys that were deleted before the compaction have left no trace.
 """
 
 import re
@@ -108,7 +110,7 @@ class Change(Event[V]):
     """An event from a key's history.
 
     Attributes:
-        time: When the leader proposed it, in UTC; None if unknown, as with etcd.
+        time: When the leader proposed the change, in UTC; None if unknown, as with etcd.
         author: The user, or a cause such as `(lease expiry)`; empty without authentication.
     """
 
@@ -163,7 +165,7 @@ class History(Generic[V]):
         self._key = namespace + to_bytes(key)
         self._keys = key_or_prefix(self._key, prefix=prefix)
         noun = "keys under" if prefix else "the key"
-        self._name = f"{noun} '{to_printable(self._key)}'"
+        self._name = f"{noun} '{to_printable(self._key)}'"  # for error messages
         self._namespace = namespace
         self._values = values
         self._timeout_s = connections.context.timeout_or_default(timeout)
@@ -201,7 +203,7 @@ class History(Generic[V]):
         return stamps
 
     async def _list_stamps(self, request: StampListRequest) -> list[_Stamp]:
-        call = calls.Call(PATHS["History/StampList"], request, StampListResponse, lambda found: found, is_read=True)
+        call = calls.Call(PATHS["History/StampList"], request, StampListResponse, lambda reply: reply, is_read=True)
         try:
             response = await self._connections.run_unary(call, self._timeout_s)
         except Unsupported:
@@ -214,12 +216,13 @@ class History(Generic[V]):
         if isinstance(moment, int) and not isinstance(moment, bool):
             await self._check_available(moment)
             return moment
-        found = await self._look_up_time(moment)
-        if found.revision:
-            return found.revision
-        raise _unavailable(_describe(moment), found, is_future=found.time_ms > found.now_ms, endpoint=self._endpoint)
+        reply = await self._look_up_time(moment)
+        if reply.revision:
+            return reply.revision
+        raise _unavailable(_describe(moment), reply, is_future=reply.time_ms > reply.now_ms, endpoint=self._endpoint)
 
     async def _look_up_time(self, moment: object) -> RevisionAtResponse:
+        """Ask the server which revision was current at a time. The response has revision 0 if none is available."""
         if isinstance(moment, datetime):
             request = RevisionAtRequest(time_ms=(moment.astimezone(UTC) - _EPOCH) // _MILLISECOND)
         elif isinstance(moment, timedelta):
@@ -234,12 +237,14 @@ class History(Generic[V]):
 
     async def _look_up(self, request: RevisionAtRequest) -> RevisionAtResponse:
         call: calls.Call[RevisionAtResponse]
-        call = calls.Call(PATHS["History/RevisionAt"], request, RevisionAtResponse, lambda found: found, is_read=True)
+        call = calls.Call(PATHS["History/RevisionAt"], request, RevisionAtResponse, lambda reply: reply, is_read=True)
         return await self._connections.run_unary(call, self._timeout_s)
 
-    async def _split_kept_puts(self, moment: Moment, oldest: int) -> tuple[list[Event[bytes]], list[Event[bytes]]]:
-        """Split the puts that compaction at `oldest` kept: those known to be no later than `moment`, and the rest."""
-        puts = await self._kept_puts(oldest)
+    async def _split_kept_puts(
+        self, moment: Moment, compact_revision: int
+    ) -> tuple[list[Event[bytes]], list[Event[bytes]]]:
+        """Return the kept puts in two lists: the puts known to be no later than `moment`, and all others."""
+        puts = await self._kept_puts(compact_revision)
         moment = _parse_if_text(moment)
         if isinstance(moment, int):
             revision = moment
@@ -261,6 +266,10 @@ class History(Generic[V]):
         return sorted(puts, key=lambda put: put.revision)
 
     async def _next_events(self, since: Moment | None) -> list[Event[bytes]] | None:
+        """Return the next page of events, or None after the last page.
+
+        The first call fixes the range of revisions. If `since` has been compacted, the first page holds kept puts.
+        """
         if not self._last_revision:
             self._last_revision = await self._current_revision()
             since = 1 if since is None else since
@@ -356,7 +365,10 @@ class History(Generic[V]):
         return await planner.run(base, dry_run=dry_run, atomic=atomic)
 
     async def _net_effects(self, revisions: set[int]) -> list[Difference[bytes]]:
-        """Return the keys that `revisions` have changed, in order, each as it was before and after them."""
+        """Return the combined effect of `revisions` on each key, in key order.
+
+        `old` is the key before the first of these changes, and `new` is the key after the last.
+        """
         effects: dict[bytes, Difference[bytes]] = {}
         async for revision, events in self._replay_only(revisions):
             keys = sorted(self._namespace + event.key for event in events)
@@ -395,10 +407,10 @@ class History(Generic[V]):
                 if revision in revisions:
                     yield revision, list(events)
 
-    def _require_still_has(self, effect: Difference[bytes], found: KeyValue | None) -> None:
-        """Raise `PlanConflict` unless a key was `found` with the value that `effect` gave it."""
-        if differs(Difference(effect.key, effect.new, found)):
-            change = f"was changed again in revision {found.mod_revision}" if found else "was deleted later"
+    def _require_still_has(self, effect: Difference[bytes], stored_kv: KeyValue | None) -> None:
+        """Raise `PlanConflict` unless `stored_kv` has the value that `effect` gave the key. None is an absent key."""
+        if differs(Difference(effect.key, effect.new, stored_kv)):
+            change = f"was changed again in revision {stored_kv.mod_revision}" if stored_kv else "was deleted later"
             message = (
                 f"'{to_printable(effect.key)}' {change}, so nothing was undone; "
                 "undo the later change first, or roll back to a revision before both"
@@ -406,12 +418,16 @@ class History(Generic[V]):
             raise PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
 
     async def _base_revision(self, unchanged_since: Moment | None) -> int:
+        """Return the revision at which a rollback is planned: `unchanged_since`, or else the current revision."""
         if unchanged_since is None:
             return await self._current_revision()
         return await self.revision_at(unchanged_since)
 
     async def _before_last_change(self, base: int) -> int:
-        """Return the newest revision to which a rollback from `base` would write anything, or `base` if none."""
+        """Return the default target of a rollback: the revision just before the last change that can be undone.
+
+        Only changes up to revision `base` count. If there has never been such a change, return `base`.
+        """
         oldest = (await self._span()).oldest_revision
         current = {kv.key: kv async for kv in self._reader.scan(self._keys, base)}
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
@@ -452,12 +468,12 @@ class History(Generic[V]):
         return last_change
 
     async def _state_at(self, moment: Moment) -> _State:
-        """Find a moment, and raise `Compacted` unless the keys of that moment are known exactly."""
+        """Return where to read the keys as they were at `moment`. Raise `Compacted` if they cannot be known exactly."""
         moment = _parse_if_text(moment)
         try:
             revision = await self.revision_at(moment)
         except Compacted as error:
-            if self._keys.range_end:
+            if self._keys.range_end:  # a kept put can stand in only for a single key
                 raise
             earlier_puts, _ = await self._split_kept_puts(moment, error.compact_revision)
             if not earlier_puts:
@@ -470,10 +486,11 @@ class History(Generic[V]):
         return self._reader.scan(self._keys, state.read_revision)
 
     def _compare(self, revision: int, target: _State) -> Pairs:
+        """Pair each key at `revision`, as `old`, with the same key in `target`, as `new`."""
         return pair_up(self._reader.scan(self._keys, revision), self._scan(target))
 
     async def _check_available(self, revision: int) -> None:
-        """Raise an error that names the available span, unless `revision` can be read."""
+        """Check that `revision` can be read. If not, raise an error that says which revisions are available."""
         if revision < 1:  # a read would take it to mean "now"
             raise ValueError(f"revisions start at 1, not at {revision}")
         try:
@@ -511,6 +528,7 @@ class History(Generic[V]):
 
     @property
     def _endpoint(self) -> str:
+        """The endpoint to name in errors that the client raises itself."""
         return self._connections.context.endpoints[0]
 
 
@@ -538,6 +556,7 @@ def _describe(moment: Moment) -> str:
 
 
 def _unavailable(moment: str, span: RevisionAtResponse, *, is_future: bool, endpoint: str) -> OutOfRange:
+    """Build the error for a moment that is compacted or in the future. `span` gives the available revisions."""
     problem = "is in the future" if is_future else "has been compacted"
     message = f"{moment} {problem}; revisions {span.oldest_revision} to {span.header.revision} are available"
     if span.now_ms:

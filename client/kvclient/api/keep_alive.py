@@ -1,12 +1,14 @@
-"""Keeps one lease alive in the background, and knows until when it is certain to exist.
+"""Keeps one lease alive in the background, and tracks how long the lease is certain to exist.
+
+Leases, locks and group members (see `lease.AsyncLeaseHolder`) create a `KeepAlive` each time they are acquired.
 
 A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from the moment
 before it sent the request, and considers the lease lost no later than the server can expire it. A process can still be
 paused right after checking its lease, so resources outside the store must be protected with a fencing token.
 
 A lock, a leadership or a membership is a key on a lease, and someone may delete that key while the lease lives on. The
-key is therefore read with each renewal. A watch would not do: a node that has stopped applying writes still passes
-renewals on, while its watches are silent.
+key is therefore read with each renewal. Watching the key would not be enough: a node that has stopped applying writes
+still forwards renewals to the leader, but its watches report nothing.
 """
 
 import asyncio
@@ -75,7 +77,7 @@ class CancelScope:
         task = asyncio.current_task()
         assert task is not None, "CancelScope must be created inside a task"
         self._task = task
-        self._cancelling = task.cancelling()
+        self._cancelling = task.cancelling()  # the number of cancellations requested before the scope began
         self._has_exited = False
         self._was_cancelled = False
 
@@ -110,27 +112,30 @@ class KeepAlive:
         self.lease_id = lease_id or new_lease_id()
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
-        self.stopped = asyncio.Event()
-        self.key: bytes | None = None  # set by `follow`
-        self._create_revision = 0
+        self.stopped = asyncio.Event()  # set once the lease is released or lost
+
+        self.key: bytes | None = None  # the key that must stay attached to the lease; set by `follow`
+        self._create_revision = 0  # the create revision that `key` must have, or 0 for any
         self._renewer = Renewer(connections, self.lease_id)
         self._key_check: asyncio.Task[None] | None = None
-        self._scopes: WeakSet[CancelScope] = WeakSet()
+        self._scopes: WeakSet[CancelScope] = WeakSet()  # the blocks to cancel if the lease is lost
+
         self._was_released = False
         self._was_given_up = False  # whether the key or the cluster is known to be gone
         self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
         # The reason to report if the lease is lost. A failed renewal replaces it.
         self._failure = Failure(Code.NOT_FOUND, "not renewed within the TTL", connections.context.endpoints[0])
+
         self._connections = connections
         self._deadline = LeaseDeadline()
         self._revocation: asyncio.Task[None] | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # runs `_renew_loop`
         self._pid = os.getpid()
-        self._revocation_wait_deadline = math.inf
+        self._revocation_wait_deadline = math.inf  # set by `limit_revocation_wait`
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the lease belongs to the process that this one was forked from, which alone renews and revokes it."""
+        """Whether this process is a forked child of the lease's owner. Only the owner renews and revokes the lease."""
         return self._pid != os.getpid()
 
     @property
@@ -164,7 +169,14 @@ class KeepAlive:
     # Starting
 
     async def start(self, timeout_s: float, grant: Call[Any] | None = None) -> Any:
-        """Grant the lease and start renewing it. Return the result of `grant`, an idempotent call that grants it."""
+        """Grant the lease and start renewing it.
+
+        Args:
+            grant: An idempotent call that grants the lease, to send instead of a plain LeaseGrant.
+
+        Returns:
+            The result of `grant`, or None if it was not given.
+        """
         deadline = clock() + timeout_s
         while True:
             result = await self._grant(grant, deadline)
@@ -183,7 +195,8 @@ class KeepAlive:
     async def recover(self) -> "KeepAlive | None":
         """Wait until the cluster answers, and return a new `KeepAlive` for this lost lease if it still exists.
 
-        Time without a leader counts for the client but not for the cluster, so a lease usually survives an outage.
+        The client counts time without a leader against the TTL, but the cluster does not. So a lease that the client
+        considered lost during an outage usually still exists.
 
         Raises:
             KvError: If the cluster rejects a renewal, was replaced, or fails again.
@@ -202,6 +215,7 @@ class KeepAlive:
         return successor
 
     async def _grant(self, grant: Call[Any] | None, deadline: float) -> Any:
+        """Grant the lease once, and start counting its TTL. `start` describes `grant` and the result."""
         requested_at = clock()
         left_s = remaining_s(deadline, requested_at)
         result = None
@@ -219,7 +233,7 @@ class KeepAlive:
         return result
 
     async def _confirm(self, deadline: float) -> None:
-        """Renew the lease once, before anyone relies on it."""
+        """Renew the lease once, so that its deadline is fresh before anyone relies on the lease."""
         requested_at = clock()
         left_s = remaining_s(deadline, requested_at)
         ttl_s = await renew_once(self._connections, self.lease_id, left_s, cluster_id=self.cluster_id)
@@ -242,16 +256,17 @@ class KeepAlive:
         self._create_revision = create_revision
 
     async def _check_key(self, key: bytes) -> None:
+        """Read `key`, and give up the lease if the key was deleted or replaced."""
         requested_at = clock()
         try:
-            found = await self._connections.run_unary(
+            result = await self._connections.run_unary(
                 range_(single_key(key)), self.ttl_s, cluster_id=self.cluster_id, patience_s=BACKGROUND_PATIENCE_S
             )
         except (KvError, asyncio.CancelledError):  # the next renewal brings another check
             return
-        self._connections.context.latest_key_check = RevisionRead(found.revision, requested_at)
+        self._connections.context.latest_key_check = RevisionRead(result.revision, requested_at)
 
-        kv = next(iter(found), None)
+        kv = next(iter(result), None)
         if kv is None or kv.lease != self.lease_id or self._create_revision not in (0, kv.create_revision):
             self.lose_key()
 
@@ -267,7 +282,7 @@ class KeepAlive:
     async def stop(self, timeout_s: float) -> None:
         """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
 
-        Cancellation does not interrupt the revocation, and a second call waits for the same one.
+        Cancelling the caller does not interrupt the revocation. A second call waits for the same revocation.
         """
         if self.is_inherited:
             return
@@ -336,9 +351,10 @@ class KeepAlive:
 
     @property
     def _patience_s(self) -> float:
-        """The longest pause between attempts to renew. A round of the endpoints then takes at most half the TTL.
+        """The longest pause between attempts to renew, chosen so that trying every endpoint takes at most half the TTL.
 
-        After an outage, the cluster still has the two thirds of the TTL that were left when the outage began.
+        That is soon enough after an outage. The cluster does not count time without a leader, so the lease still has
+        the two thirds of its TTL that were left when the outage began.
         """
         pauses = max(len(self._connections.context.endpoints), RENEWALS_PER_TTL)
         return min(BACKGROUND_PATIENCE_S, self.ttl_s / 2 / pauses)
@@ -387,6 +403,7 @@ class KeepAlive:
         self._give_up(failure)
 
     def _give_up(self, failure: Failure) -> None:
+        """Stop renewing and count the lease as lost for good, so that `recover` does not bring it back."""
         assert self._task is not None, "a loss is detected only after the task has started"
         self._failure = failure
         self._was_given_up = True
@@ -394,6 +411,7 @@ class KeepAlive:
         self._mark_lost()
 
     def _mark_lost(self) -> None:
+        """Set `stopped`, and cancel the blocks that depend on the lease."""
         if not self.stopped.is_set() and not self.is_inherited:
             self.stopped.set()
             for scope in self._scopes:

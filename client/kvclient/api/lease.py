@@ -1,4 +1,4 @@
-"""Leases as applications hold them, and the base class of locks and group members.
+"""`AsyncLease`, a lease that is renewed until it is released, and the base class it shares with locks and groups.
 
 A *holder* is the object that the application acquires and releases. Each acquisition has its own `KeepAlive`, which
 renews the lease. Several threads or tasks may be inside `with` blocks of one holder: they share the acquisition, and
@@ -62,7 +62,7 @@ class Use:
 
     Attributes:
         caller: The thread or task.
-        scope: Cancels an `async with` block.
+        scope: For an `async with` block, the scope that cancels the block if the lease is lost.
         is_released: Whether the holder was released during the block. Another use may have acquired the holder since.
         loss: The error that the block must raise, if the lease was lost before that release or the end of the block.
     """
@@ -76,7 +76,8 @@ class Use:
 class AsyncLeaseHolder:
     """Base class of leases, locks and group members: a resource that is held while its lease is alive."""
 
-    _noun = "lease"  # for error messages
+    # For error messages: the name of this resource, and the advice given when `bool()` raises because it is not held.
+    _noun = "lease"
     _truth_advice = "test is_held instead; with asyncio, start it with `await` or `async with`"
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: Duration, timeout_s: float) -> None:
@@ -86,7 +87,7 @@ class AsyncLeaseHolder:
         self._keep_alive: KeepAlive | None = None
         self._is_acquired = False  # stays true after a loss, until the release
         self._owner: Use | None = None  # the use that started `_keep_alive`
-        self._blocks: list[Use] = []
+        self._blocks: list[Use] = []  # the open `with` blocks, oldest first
         self._mutex = asyncio.Lock()  # so that the object has one lease at a time
         self._pid = os.getpid()
 
@@ -145,7 +146,7 @@ class AsyncLeaseHolder:
         self._blocks.append(block)
 
     def _leave_block(self, caller: object) -> Use:
-        """Remove and return the block that `caller` is leaving, with the loss that it must report. Thread-safe."""
+        """Remove and return the block that `caller` is leaving. Set its `loss` if the lease was lost. Thread-safe."""
         block = self._find_block(caller)
         was_acquired_by_others = block.is_released and self._is_in_use()
         if block.loss is None and self._is_acquired and not was_acquired_by_others:
@@ -170,6 +171,7 @@ class AsyncLeaseHolder:
         return any(not block.is_released for block in self._blocks.copy())
 
     async def _release_after_block(self, exc_type: type[BaseException] | None) -> None:
+        """Release the resource if no open block relies on it. `exc_type` is the exception that ended the block."""
         if self._is_acquired and not self._is_in_use():
             self._require_keep_alive().limit_revocation_wait(exc_type)
             await self._release()
@@ -205,8 +207,9 @@ class AsyncLeaseHolder:
 
             losses = [block.loss for block in self._blocks.copy() if block.loss is not None]
             if losses:
-                # With a new lease, `is_held` would tell those blocks to go on.
-                await asyncio.sleep(BACKOFF_INITIAL_S)  # lets them end even if the caller retries at once
+                # Some blocks that lost the previous lease are still open. A new lease would make `is_held` true again,
+                # and hide the loss from them. The sleep lets them end even if the caller retries at once.
+                await asyncio.sleep(BACKOFF_INITIAL_S)
                 raise copy(losses[0])
 
             self._owner = use
@@ -234,7 +237,8 @@ class AsyncLeaseHolder:
     async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
         """Revoke the lease of a failed acquisition.
 
-        After an interrupt, wait only briefly for the revocation. In an outage, wait for it only until `deadline`.
+        After an interrupt, wait only briefly for the revocation. If the cluster is unavailable, wait only until
+        `deadline`, which by default means not at all.
         """
         is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
         wait_until = deadline if is_outage else math.inf
@@ -265,7 +269,7 @@ class AsyncLeaseHolder:
         await self._require_keep_alive().stop(self._timeout_s)
 
     def _held_until(self) -> float:
-        """Return the time on `clock` until which guarded work may run, or 0 if it must end now. Thread-safe."""
+        """Return the time on `keep_alive.clock` until which the lease is certainly held, or else 0. Thread-safe."""
         return self._require_keep_alive().held_until
 
     def loss_error(self) -> LeaseLost | None:
@@ -306,7 +310,8 @@ class AsyncLease(AsyncLeaseHolder):
         return self._keep_alive
 
     def _misuse_message(self, problem: str) -> str:
-        # In python-etcd3 and aetcd, `lease(ttl)` grants a lease that nothing renews.
+        # In python-etcd3 and aetcd, `lease(ttl)` grants a lease that nothing renews. The message helps users who expect
+        # the same here.
         ttl_s = self._ttl_s
         return (
             f"lease({ttl_s}) {problem}; for a key that expires, write put(key, value, ttl={ttl_s}) or use "

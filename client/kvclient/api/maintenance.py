@@ -34,7 +34,7 @@ from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, Endpoint
 _CATCH_UP_POLL_S: Final = 0.02
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
-Progress: TypeAlias = Callable[[int, int], None]
+Progress: TypeAlias = Callable[[int, int], None]  # called with the bytes received and the bytes remaining
 T = TypeVar("T")
 
 
@@ -60,7 +60,7 @@ class _TrailingDigest:
 
     def __init__(self) -> None:
         self._digest = hashlib.sha256()
-        self._tail = b""
+        self._tail = b""  # the latest bytes, which are not hashed yet because they may be the digest itself
 
     def update(self, chunk: bytes) -> None:
         data = self._tail + chunk
@@ -93,6 +93,7 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
 async def _download_from(
     connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
 ) -> int | Failure:
+    """Download a snapshot from one endpoint into `file` and verify it. Return its size in bytes, or the failure."""
     size = 0
     digest = _TrailingDigest()
     pool = connections.pool()
@@ -131,7 +132,7 @@ def _create_private(path: Path) -> BinaryIO:
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
-    if sys.platform == "darwin":  # its fsync leaves the data in the drive's volatile cache
+    if sys.platform == "darwin":  # on macOS, fsync leaves the data in the drive's volatile cache
         import fcntl  # noqa: PLC0415  # Windows lacks it
 
         try:
@@ -189,14 +190,14 @@ class AsyncMaintenance:
         """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
-        last = await to_revision(self._connections, revision, timeout_s)
-        if not last:  # any read returns the current revision
+        last_revision = await to_revision(self._connections, revision, timeout_s)
+        if not last_revision:  # any read returns the current revision
             cheap_read = range_(single_key(b"\0"), count_only=True)
-            last = (await self._connections.run_unary(cheap_read, timeout_s)).revision
+            last_revision = (await self._connections.run_unary(cheap_read, timeout_s)).revision
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
-                call = _hash_kv_call(endpoint, last)
+                call = _hash_kv_call(endpoint, last_revision)
                 left_s = remaining_s(deadline, monotonic())
                 result = await self._connections.call_endpoint(call, endpoint, left_s)
                 if not isinstance(result, Failure):
@@ -210,7 +211,9 @@ class AsyncMaintenance:
         return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
 
     async def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
-        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
+        """List how much time and memory each caller uses on each endpoint.
+
+        This call needs the root role, and is not available on etcd.
 
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
@@ -239,7 +242,10 @@ class AsyncMaintenance:
         """
 
         def parse(response: UsageResponse) -> tuple[PrefixUsage, ...]:
-            return tuple(PrefixUsage(u.prefix, u.keys, u.live_bytes, u.history_bytes) for u in response.prefixes)
+            return tuple(
+                PrefixUsage(entry.prefix, entry.keys, entry.live_bytes, entry.history_bytes)
+                for entry in response.prefixes
+            )
 
         method = PATHS["History/Usage"]
         request = UsageRequest(prefix=to_bytes(prefix))
@@ -291,22 +297,25 @@ class AsyncMaintenance:
             OSError: If the file cannot be written.
         """
         target = Path(path)
-        part = target.with_name(f"{target.name}.part")
+        partial_path = target.with_name(f"{target.name}.part")
         try:
-            with await run_in_thread(_create_private, part) as file:
+            with await run_in_thread(_create_private, partial_path) as file:
                 size = await _download(self._connections, file, progress)
                 await run_in_thread(_sync, file)
-            part.replace(target)  # Windows can neither rename nor delete an open file
+            partial_path.replace(target)  # Windows can neither rename nor delete an open file
         except BaseException:
             with suppress(OSError):
-                part.unlink()
+                partial_path.unlink()
             raise
         return size
 
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
-        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
+        """Return a page of the replicated log, for `kv-admin archive`.
 
-        The page has `is_truncated` only if no endpoint or member that answers still has the slot.
+        If the node that answers has truncated `first_slot`, the other endpoints and members are asked. The page has
+        `is_truncated` set only if none of them returns the slot.
+
+        This call needs the root role, and is not available on etcd.
 
         Args:
             first_slot: The position of the page's first value.
@@ -322,14 +331,15 @@ class AsyncMaintenance:
         nodes = await self._connections.run_unary(members(), timeout)
         advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
         for endpoint in dict.fromkeys([*context.endpoints, *advertised]):
-            other = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))
-            if isinstance(other, Failure):
+            other_page = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))
+            if isinstance(other_page, Failure):
                 continue
-            if other.values and other.header.cluster_id == page.header.cluster_id:
-                return other
+            if other_page.values and other_page.header.cluster_id == page.header.cluster_id:
+                return other_page
         return page
 
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
+        """Send `call` to one endpoint. Raise its error, which is `UnknownOutcome` if a write may have been applied."""
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
         if isinstance(result, Failure):
             is_in_doubt = not call.is_read and leaves_write_in_doubt(result)

@@ -1,6 +1,7 @@
-"""Changing many keys at once: plan the writes, then commit them if the plan is still the same.
+"""Changes many keys at once, for `Client.rollback` and `Client.put_many`.
 
-`Client.rollback` and `Client.put_many` differ only in where the wanted values come from. Everything here is built on
+`Planner` reads the stored keys, and compares them with the wanted values. The differences are the plan, which it then
+commits in a transaction. The two calls differ only in where the wanted values come from. Everything here is built on
 etcd's reads and transactions.
 
 - A *guard* is a comparison that rejects the transaction if something that the plan has read has changed since.
@@ -38,6 +39,7 @@ __all__ = ["Difference", "Plan"]
 
 T = TypeVar("T")
 
+# The size limits of one step.
 _STEP_KEYS: Final = 4096
 _STEP_BYTES: Final = 1 << 20
 
@@ -53,7 +55,7 @@ class Difference(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class Plan(Generic[V]):
-    """What `rollback` or `put_many` did or would do.
+    """The changes that `rollback` or `put_many` made, or would make in a dry run.
 
     Attributes:
         base_revision: The revision before the writes.
@@ -137,7 +139,10 @@ def split_into_steps(items: Iterable[T], key_and_value: Callable[[T], tuple[byte
 
 
 class KeyReader:
-    """Reads undecoded keys at a revision. Arguments include the namespace, and results do not."""
+    """Reads keys and their raw values at a revision.
+
+    The keys passed in must start with `namespace`, the client's key prefix. The keys in results have it removed.
+    """
 
     def __init__(self, connections: ConnectionManager, namespace: bytes, timeout_s: float) -> None:
         self.connections = connections
@@ -159,7 +164,7 @@ class KeyReader:
                 yield calls.strip_namespace(kv, self.namespace)
 
     async def get_each(self, keys: list[bytes], revision: int) -> AsyncIterator[KeyValue]:
-        """Yield those of the sorted `keys` that exist, however large their values are."""
+        """Yield each of `keys` that exists. `keys` must be sorted. A request that is too large is split in half."""
         span = KeyRange(keys[0], keys[-1] + b"\0")
         if await self._is_scan_cheaper(span, len(keys)):
             wanted = set(keys)
@@ -169,17 +174,17 @@ class KeyReader:
             return
 
         start = 0
-        count = calls.TXN_OPERATIONS_MAX
+        keys_per_request = calls.TXN_OPERATIONS_MAX
         while start < len(keys):
-            call = calls.get_many(keys[start : start + count], revision=revision, serializable=False)
+            call = calls.get_many(keys[start : start + keys_per_request], revision=revision, serializable=False)
             try:
                 result = await self.connections.run_unary(call, self.timeout_s)
             except RequestRejected as error:
-                if count == 1 or not _is_about_size(error):
+                if keys_per_request == 1 or not _is_about_size(error):
                     raise
-                count //= 2
+                keys_per_request //= 2
                 continue
-            start += count
+            start += keys_per_request
             for read in result.results:
                 if isinstance(read, RangeResult) and read.kvs:
                     yield calls.strip_namespace(read.kvs[0], self.namespace)
@@ -187,15 +192,15 @@ class KeyReader:
     async def _is_scan_cheaper(self, span: KeyRange, wanted_count: int) -> bool:
         """Return whether to scan all of `span`, rather than get the `wanted_count` keys in it by name.
 
-        A scan costs the server far less for each key, and the keys of a large file are usually neighbors.
+        A scan costs the server far less for each key, and the keys imported from a large file are usually adjacent.
         """
         if wanted_count <= calls.TXN_OPERATIONS_MAX:
             return False
         try:
-            found = await self.connections.run_unary(calls.range_(span, count_only=True), self.timeout_s)
+            result = await self.connections.run_unary(calls.range_(span, count_only=True), self.timeout_s)
         except PermissionDenied:
             return False
-        return found.count <= 2 * wanted_count
+        return result.count <= 2 * wanted_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +208,7 @@ class _Attempt:
     """A plan, and the parts of the transaction that commits it.
 
     Attributes:
+        writes: The keys to write. A blind attempt may also write keys that are not in `plan.differences`.
         is_blind: Whether keys are overwritten whatever their values. The old values then come from the response.
     """
 
@@ -283,7 +289,7 @@ class Planner:
         return _Attempt(plan, writes, guards, is_blind)
 
     def _add_guard(self, guards: Guards, item: Difference[bytes], *, is_blind: bool = False) -> None:
-        """Add the condition under which the plan's decision about one key stays right."""
+        """Add the guard that fails if a concurrent write would change what the plan must do with this key."""
         key = self._reader.namespace + item.key
         if item.new and item.new.lease:
             return  # the key is left alone, whatever happens to it
@@ -333,7 +339,7 @@ class Planner:
         return replace(plan, differences=tuple(filter(differs, writes)))
 
     async def _commit_in_steps(self, plan: Plan) -> Plan:
-        """Commit in several transactions. Raise `PartlyApplied` if any but the first fails."""
+        """Commit in several transactions. Raise `PartlyApplied` if a step fails after an earlier step was written."""
         steps = []
         for writes in split_into_steps(plan.differences, _key_and_new_value):
             steps += await self._split_until_allowed(plan, writes)
@@ -358,6 +364,7 @@ class Planner:
         return replace(plan, revisions=tuple(revisions))
 
     async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> int:
+        """Commit one step and return its revision. Raise `PlanConflict` if a guard fails."""
         step = self._attempt_for_step(plan, writes)
         response = await self._send(step, self._build_txn(step))
         if response is None:
@@ -372,7 +379,10 @@ class Planner:
         return _Attempt(plan, writes, guards)
 
     async def _split_until_allowed(self, plan: Plan, writes: list[Difference[bytes]]) -> list[list[Difference[bytes]]]:
-        """Halve a step until the server accepts its parts, so that a refusal comes before the first write."""
+        """Split `writes` in half, repeatedly, until the server accepts the size of each part. Return the parts.
+
+        The server checks each part without running it, so a step that is too large is found before anything is written.
+        """
         step = self._attempt_for_step(plan, writes)
         request = self._build_txn(step)
         never_run(request, self._scope.key)
@@ -425,22 +435,22 @@ class Planner:
                 raise
             raise self._too_large(attempt, f"{request.ByteSize()} bytes; {error.message}") from None
 
-    def _conflict(self, plan: Plan, what: str) -> PlanConflict:
+    def _conflict(self, plan: Plan, subject: str) -> PlanConflict:
         message = (
-            f"{what} changed after revision {plan.base_revision}, so the plan was not written; "
+            f"{subject} changed after revision {plan.base_revision}, so the plan was not written; "
             "review the changes and try again"
         )
         return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
 
     def _too_large(self, attempt: _Attempt, reason: str) -> PlanTooLarge:
         writes = attempt.writes
-        what = f"'{to_printable(writes[0].key)}'" if len(writes) == 1 else f"{len(writes)} keys"
+        subject = f"'{to_printable(writes[0].key)}'" if len(writes) == 1 else f"{len(writes)} keys"
         if attempt.guards.count == 1:
             remedy = "raise the servers' --max-request-bytes"
         else:
-            what += f", with {attempt.guards.count} checks for concurrent changes,"
+            subject += f", with {attempt.guards.count} checks for concurrent changes,"
             remedy = "allow several, which check only the keys they write, with --in-steps or in Python atomic=False"
-        message = f"the change of {what} does not fit in one transaction ({reason}); {remedy}"
+        message = f"the change of {subject} does not fit in one transaction ({reason}); {remedy}"
         return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._endpoint)
 
     @property
@@ -487,10 +497,12 @@ def _key_and_new_value(item: Difference[bytes]) -> tuple[bytes, bytes]:
 
 
 def _mod_revision(item: Difference[bytes]) -> int:
+    """Return the revision in which the stored key was last written, or 0 if the key does not exist."""
     return item.old.mod_revision if item.old else 0
 
 
 def _is_about_size(error: RequestRejected) -> bool:
+    """Return whether the server refused a request for being too large or too expensive."""
     if isinstance(error, TooExpensive):
         return True
     return any(text in error.message for text in SIZE_MESSAGE_PARTS)  # etcd has no code for these

@@ -1,4 +1,9 @@
-"""The requests that renew a lease. They share one stream, which costs a server less than a call for each."""
+"""Sends the requests that renew a lease. `KeepAlive` decides when a held lease is due for renewal.
+
+Successive renewals of a lease reuse one LeaseKeepAlive stream, which costs the server less than a new RPC each time. In
+all other respects a renewal is a `UnaryCall`, with the same retries and failover. `patience_s` is the longest pause
+between two attempts.
+"""
 
 from contextlib import closing
 
@@ -29,7 +34,7 @@ def _keep_alive_call(lease_id: int) -> Call[int]:
 
 
 class Renewer:
-    """Renews one lease on demand, and keeps the stream of the latest renewal for the next."""
+    """Renews one lease on demand. The stream of the latest renewal stays open, for the next renewal to reuse."""
 
     def __init__(self, connections: ConnectionManager, lease_id: int) -> None:
         self._connections = connections
@@ -37,14 +42,15 @@ class Renewer:
         self._stream: Stream | None = None
 
     async def renew(self, timeout_s: float, *, cluster_id: int, patience_s: float) -> int:
-        """Return the lease's TTL in seconds, or 0 if it does not exist. Raises `KvError` as any read does."""
+        """Renew the lease. Return its TTL in seconds, or 0 if it does not exist. Raise `KvError` on failure."""
         pool = self._connections.pool()
         renewal = _Renewal(pool, self._call, timeout_s, cluster_id=cluster_id, patience_s=patience_s, kept=self._stream)
         started_at = pool.loop.time()
         answer = await renewal.run()
         elapsed_s = pool.loop.time() - started_at
 
-        # etcd's gRPC proxy answers only a stream's first request at once, and the others at a slower pace of its own.
+        # etcd's gRPC proxy answers only the first request of a stream at once, and later requests at its own slower
+        # pace. So a reused stream that has become slow is closed.
         is_falling_behind = answer.stream is self._stream and elapsed_s > timeout_s / 2
         self._stream = answer.stream
         # Streams are not kept on a crowded connection, or thousands of leases would use up the client's connections.
@@ -60,7 +66,10 @@ class Renewer:
 
 
 class _Renewal(UnaryCall[int]):
-    """A call that uses the `kept` stream if it can, and leaves open only the stream on which it is answered."""
+    """One renewal. It reuses `kept`, the stream of the previous renewal, if that stream is still usable.
+
+    The stream that brings the answer stays open. All other streams are cancelled.
+    """
 
     def __init__(
         self,
@@ -86,7 +95,8 @@ class _Renewal(UnaryCall[int]):
                 stream.cancel()
 
     async def _prepare_retry(self, failure: Failure) -> None:
-        # However late the cluster returns, every endpoint gets another turn before the lease runs out.
+        # Shorten the pauses as time runs out. Then every endpoint is tried again before the lease expires, even if the
+        # cluster recovers late.
         self._patience_s = min(self._longest_pause_s, self._left_s() / len(self._context.endpoints))
         await super()._prepare_retry(failure)
 

@@ -1,5 +1,8 @@
 """Watches that deliver each change once and in order, resuming after connection and server failures.
 
+The application iterates over an `AsyncWatch`. Behind it, a `_WatchTask` reads the stream and reconnects, a
+`WatchCursor` tracks the revision from which to resume, and an `EventBuffer` holds the events not yet consumed.
+
 Each watch has its own gRPC stream and reads at most one response ahead. HTTP/2 flow control therefore throttles only
 the stream of a slow consumer, and events do not accumulate in the client.
 """
@@ -49,13 +52,15 @@ _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the r
 class WatchCursor:
     """Tracks the revision from which to resume a watch, without I/O.
 
-    A response with events is complete only up to its last event, because its header may show a later revision whose
-    events are still to come. Only a progress notification (no events) is complete up to its header's revision.
+    After a response with events, the watch resumes after the last event. The revision in the header cannot be used,
+    because it may be a later revision whose events are still to come. Only a progress notification, which has no
+    events, guarantees that everything up to the revision in its header has been sent.
 
     Attributes:
         next_revision: The first revision not yet received; 0 until the server reports its current revision.
-        look_up_start: For a watch from a time, returns the revision that was current then.
-        past_revision: A revision that preceded the watch, although the server may not have applied it yet.
+        look_up_start: For a watch that starts at a given time, a function that returns the revision at that time.
+        past_revision: For a watch that starts now, the cluster's revision when the watch began. Events start after
+            this revision, even if the server that accepts the watch lags behind.
         is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
             makes the client try another server, unless access is denied or the events are compacted or too large.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
@@ -120,10 +125,12 @@ class WatchCursor:
             self.next_revision = max(self.next_revision, response.header.revision + 1)
             return ()
 
-        first = self.next_revision
-        self.next_revision = max(first, response.events[-1].kv.mod_revision + 1)
+        first_revision = self.next_revision
+        self.next_revision = max(first_revision, response.events[-1].kv.mod_revision + 1)
         return tuple(
-            _parse_event(message, self._namespace) for message in response.events if message.kv.mod_revision >= first
+            _parse_event(message, self._namespace)
+            for message in response.events
+            if message.kv.mod_revision >= first_revision
         )
 
     def _parse_cancellation(self, response: rpc.WatchResponse, endpoint: str) -> Failure:
@@ -151,7 +158,7 @@ class EventBuffer:
         self._complete_revision = revision
 
     def add(self, events: Iterable[Event], *, complete_revision: int) -> None:
-        """Append `events`, which complete the history up to `complete_revision`."""
+        """Append `events`. With them, every event up to `complete_revision` has been received."""
         self._events.extend(events)
         self._complete_revision = complete_revision
         if not self._events:
@@ -209,14 +216,18 @@ class _WatchTask:
         # How long to wait for a server's first response before trying another server.
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
+
+        # The state that the task shares with the watch's consumer.
         self._batch: _EventBatch | None = None  # the response that has been read ahead
         self._error: KvError | None = None
-        self._created_revision = max(0, cursor.next_revision - 1)  # the cursor may move on before `wait_created` wakes
+        # The result of `wait_created`. It is stored because the cursor may move on before that method wakes up.
+        self._created_revision = max(0, cursor.next_revision - 1)
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
+
         self._stream: tuple[Stream, str] | None = None  # the stream that has accepted the watch, and its endpoint
-        self._server_version: str | None = None
+        self._server_version: str | None = None  # fetched when `request_progress` first needs it
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())
         self._task.add_done_callback(self._on_task_done)  # runs even if the task is cancelled before it starts
@@ -233,6 +244,7 @@ class _WatchTask:
 
     @property
     def _patience_s(self) -> float | None:
+        """The longest pause between attempts. None selects a short pause, while a caller waits for the creation."""
         return BACKGROUND_PATIENCE_S if self._cursor.is_created else None
 
     async def wait_created(self) -> int:
@@ -295,6 +307,7 @@ class _WatchTask:
         self._state_changed.clear()
 
     async def _run(self) -> None:
+        """Read from one endpoint after another, until the watch is cancelled or fails for good."""
         loop = asyncio.get_running_loop()
         try:
             if not self._cursor.next_revision:
@@ -329,7 +342,7 @@ class _WatchTask:
         cursor.cluster_id = self._connections.context.cluster.id
 
     async def _read_past_revision(self) -> None:
-        """Keep a lagging server from delivering writes that were acknowledged before the watch started."""
+        """Record the cluster's current revision, so that a lagging server cannot deliver older writes as events."""
         # Any linearizable read will do. This one needs no more permission than the watch.
         call = range_(single_key(self._cursor.key_range.key), count_only=True)
         timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
@@ -347,6 +360,7 @@ class _WatchTask:
         return duration_s if self._cursor.is_created else min(duration_s, left_s)
 
     async def _read_stream(self, endpoint: str) -> Failure:
+        """Create or resume the watch on `endpoint`, and deliver its events. Return the failure that ends the stream."""
         pool = self._connections.pool()
         timeout_s = self._cap_to_create_deadline(math.inf)
         stream = await pool.open(
@@ -403,6 +417,7 @@ class _WatchTask:
         self._state_changed.set()
 
     async def _deliver(self, events: tuple[Event, ...]) -> None:
+        """Offer `events` to `fill`, and wait until they have been taken."""
         self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
         self._state_changed.set()
         # A batch without events may be overwritten, so the cursor keeps up even if the application is not reading.
@@ -435,7 +450,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
         self._task: _WatchTask | None = None
         self._is_closed = False
-        self._is_start_overdue = False
+        self._is_start_overdue = False  # see `_require_prompt_start`
 
     @property
     def revision(self) -> int:
@@ -469,7 +484,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         """Return the next event, or None on timeout or if the watch is closed.
 
         Args:
-            timeout: How long to wait: 0 not at all, and None without limit.
+            timeout: How long to wait. 0 returns at once, and None waits without limit.
 
         Raises:
             Compacted: If undelivered events have been compacted.

@@ -1,4 +1,9 @@
-"""What the blocking classes share: ways to run the methods of their asyncio twins."""
+"""Base classes and helpers with which a blocking class calls its asyncio *twin*, as `Lock` calls `AsyncLock`.
+
+There are two ways to run a twin's coroutine. A `Runner` sends it to the client's event loop, in a background thread.
+`run_inline` runs it on the calling thread. That works for the methods of the `AsyncClient` inside a `Client`, which
+block instead of suspending.
+"""
 
 import inspect
 import operator
@@ -21,7 +26,12 @@ class Runner(Protocol):
 
 
 class Blocking(Generic[A]):
-    """Base class of the blocking classes. Holding `run` keeps the client open."""
+    """Base class of the blocking classes.
+
+    Args:
+        inner: The asyncio twin.
+        run: Runs the twin's coroutines. This reference also keeps the client from being closed by garbage collection.
+    """
 
     def __init__(self, inner: A, run: Runner) -> None:
         self._inner = inner
@@ -49,14 +59,14 @@ class BlockingIterator(Blocking[_Closable[T]], Iterator[T]):
 
 
 def started(resource: S) -> S:
-    """Put a new object into effect, as awaiting its asyncio twin does. Entering it again must do nothing."""
+    """Start a new resource, such as a watch, and return it. A later `with` block must be able to enter it again."""
     resource.__enter__()
     return resource
 
 
 def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine function without an event loop. Whatever it awaits must block the thread, and not suspend."""
-    created: list[Coroutine[Any, Any, T]] = []
+    created: list[Coroutine[Any, Any, T]] = []  # receives the coroutine; `_call_and_append` says why it is a list
     try:
         _call_and_append(function, created)
         created[0].send(None)
@@ -85,7 +95,7 @@ def _has_left_coroutine(error: BaseException) -> bool:
 
 
 def _call_and_append(function: Callable[[], T], results: list[T]) -> None:
-    """Do `results.append(function())` in a single step, as far as Ctrl-C is concerned.
+    """Do `results.append(function())` in such a way that Ctrl-C cannot interrupt between the call and the append.
 
     Python runs signal handlers only between bytecodes. A handler that raised between the call and the append would drop
     the coroutine, which would then warn that it was never awaited. `extend` and `map` do both steps in C.
@@ -94,7 +104,7 @@ def _call_and_append(function: Callable[[], T], results: list[T]) -> None:
 
 
 def iterate_inline(iterator: AsyncIterator[T]) -> Iterator[T]:
-    """Iterate with `run_inline` over items that are never None."""
+    """Turn an async iterator into a blocking iterator, using `run_inline`. The items must never be None."""
 
     async def next_item() -> T | None:
         return await anext(iterator, None)

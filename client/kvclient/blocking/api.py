@@ -1,4 +1,8 @@
-"""The blocking twins of the classes in `kvclient.api`, from which their signatures and docstrings are generated."""
+"""Blocking wrappers for the asyncio classes in `kvclient.api`: watches, leases, members, users and maintenance.
+
+Each wrapper holds the asyncio object as `_inner`, and runs its coroutines on the client's background event loop with
+`_run`. `make signatures` copies the signatures and docstrings of public methods from the asyncio classes.
+"""
 
 import os
 import threading
@@ -61,7 +65,7 @@ class Watch(BlockingIterator[Event[V]]):
         """Return the next event, or None on timeout or if the watch is closed.
 
         Args:
-            timeout: How long to wait: 0 not at all, and None without limit.
+            timeout: How long to wait. 0 returns at once, and None waits without limit.
 
         Raises:
             Compacted: If undelivered events have been compacted.
@@ -108,6 +112,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
             raise block.loss
 
     def _use(self, take: Callable[[Use], Coroutine[Any, Any, T]]) -> T:
+        """Acquire the resource for this thread by running `take`. Undo the acquisition if the call is interrupted."""
         use = Use(threading.get_ident())
         try:
             return self._run(take(use))
@@ -396,7 +401,9 @@ class Maintenance(Blocking[AsyncMaintenance]):
         return self._run(self._inner.hash_kv(revision, timeout=timeout))
 
     def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
-        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
+        """List how much time and memory each caller uses on each endpoint.
+
+        This call needs the root role, and is not available on etcd.
 
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
@@ -432,9 +439,12 @@ class Maintenance(Blocking[AsyncMaintenance]):
         self._run(self._inner.defragment(timeout=timeout))
 
     def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
-        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
+        """Return a page of the replicated log, for `kv-admin archive`.
 
-        The page has `is_truncated` only if no endpoint or member that answers still has the slot.
+        If the node that answers has truncated `first_slot`, the other endpoints and members are asked. The page has
+        `is_truncated` set only if none of them returns the slot.
+
+        This call needs the root role, and is not available on etcd.
 
         Args:
             first_slot: The position of the page's first value.

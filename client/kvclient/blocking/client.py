@@ -1,7 +1,8 @@
-"""The blocking twin of `AsyncClient`. The signatures and docstrings of its methods are generated from there.
+"""`Client`, the blocking client. `make signatures` copies its methods' signatures and docstrings from `AsyncClient`.
 
-Its methods are the coroutines of an `AsyncClient` whose dispatcher blocks while a background event loop does the I/O.
-They therefore run on the caller's thread, and so does the application's code that they call, such as a codec.
+A `Client` wraps an `AsyncClient`, and gives it a `BlockingDispatcher`. That dispatcher blocks the calling thread while
+a background event loop does the I/O. The coroutines of the `AsyncClient` therefore never suspend, and `run_inline` can
+run them on the caller's thread. Application code that they call, such as a codec, runs on that thread too.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -46,16 +47,17 @@ class Client(Blocking[AsyncClient[V]]):
         with Client("10.0.0.1:2379,10.0.0.2:2379") as client:
             client.put("greeting", "hello")
 
-    Keys and values may be bytes or str, which is encoded as UTF-8; results contain bytes. `values` changes that.
+    By default, keys and values may be bytes or str, which is encoded as UTF-8, and results contain bytes. The `values`
+    argument selects another format for values.
     A `key` means exactly that key unless `prefix=True`. A duration is a number of seconds or a `timedelta`.
 
     For calls that wait for other clients (locks, elections, groups, watches), `timeout` limits that wait: 0 means no
     wait, and None no limit. Their requests use the client's timeout. Elsewhere, unless a method says otherwise,
     `timeout` limits the whole call, including retries, and None means the client's default.
 
-    A watch, a leadership or a membership is in effect when its call returns, and a `with` block ends it. Leases, locks
-    and semaphores wait for `with` or `acquire`. Testing the truth of any of these while it is not in effect raises
-    `TypeError`.
+    A watch, a leadership or a membership is active as soon as its call returns, and leaving its `with` block ends it.
+    Leases, locks and semaphores become active only through `with` or `acquire`. Using any of these objects as a
+    condition, as in `if lock:`, raises `TypeError` while the object is not active.
 
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
     out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
@@ -305,7 +307,7 @@ class Client(Blocking[AsyncClient[V]]):
         """
         inner = self._inner
         is_plain = not (prefix or revision != 0 or serializable or options)
-        # Running a coroutine would take longer than all the rest of a local read.
+        # Try a local read first, without a coroutine. Running the coroutine would take longer than the read itself.
         if is_plain:
             kv = inner._try_get(inner._key(key), timeout)
             if kv is not False:
@@ -327,7 +329,7 @@ class Client(Blocking[AsyncClient[V]]):
     ) -> list[KeyValue[V] | None]:
         """Read several keys at one revision, and return them in the given order, with None for each missing key.
 
-        The other arguments and the errors are those of `get`. Each 128 keys take one request.
+        The other arguments and the errors are the same as for `get`. One request is sent for every 128 keys.
         """
         return run_inline(
             partial(self._inner.get_many, keys, revision=revision, serializable=serializable, timeout=timeout)
@@ -386,8 +388,8 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             prefix: Watch all keys that start with `key`.
-            start_revision: First revision to deliver, or a time for the changes after it; 0 for changes made after the
-                watch starts.
+            start_revision: The first revision to deliver. If it is a time, the changes after that time are delivered.
+                With 0, only the changes made after the watch starts are delivered.
             prev_kv: Include the key's previous state in each event.
         """
         watch = self._inner.watch(
@@ -422,7 +424,7 @@ class Client(Blocking[AsyncClient[V]]):
         """Set the value of a key.
 
         Args:
-            lease: A lease, or its id, whose end deletes the key.
+            lease: A lease or a lease id. The key is deleted when that lease ends.
             ttl: Delete the key after this time; None for never. The key gets a new lease, which ends early if no key
                 is attached to it any more.
 
@@ -450,7 +452,7 @@ class Client(Blocking[AsyncClient[V]]):
         write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
 
         Args:
-            prune: A prefix of all the keys. The other keys under it are deleted, unless they have a lease.
+            prune: Also delete the keys under this prefix that are not in `values`, unless they have a lease.
 
         Raises:
             ValueError: If `values` is empty, or has a key that does not begin with `prune`.
@@ -564,8 +566,8 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment. From before the last compaction, only the last put of
-                each key that still existed is retained.
+            since: Return only the changes after this moment. Changes before the last compaction are gone, except for
+                the last put of each key that existed at that compaction.
             timeout: Time limit per request in seconds.
 
         Raises:
@@ -594,7 +596,7 @@ class Client(Blocking[AsyncClient[V]]):
         """Compare a key or prefix at two moments. A key that was changed and changed back does not differ.
 
         Args:
-            until: The new moment; by default the latest.
+            until: The moment to compare `since` with; by default the latest revision.
             prefix: Include all keys that start with `key`.
             timeout: Time limit per request in seconds.
 
@@ -666,7 +668,7 @@ class Client(Blocking[AsyncClient[V]]):
         return Lease(self._inner.lease(ttl, timeout=timeout), self._run)
 
     def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
-        """Create a lease that, unlike one from `lease`, is not renewed automatically.
+        """Create a lease that is not renewed automatically. For automatic renewal, use `lease`.
 
         Args:
             ttl: Requested time to live in seconds. The server may grant more.
@@ -690,7 +692,10 @@ class Client(Blocking[AsyncClient[V]]):
         return run_inline(partial(self._inner.revoke_lease, lease, timeout=timeout))
 
     def get_lease(self, lease: LeaseRef, *, keys: bool = False, timeout: Duration | None = None) -> LeaseStatus | None:
-        """Look up a lease without renewing it, with its attached keys if `keys` is set. None if it does not exist."""
+        """Look up a lease without renewing it. Return None if it does not exist.
+
+        If `keys` is set, the result lists the keys that are attached to the lease.
+        """
         return run_inline(partial(self._inner.get_lease, lease, keys=keys, timeout=timeout))
 
     def list_leases(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
@@ -701,10 +706,10 @@ class Client(Blocking[AsyncClient[V]]):
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
-            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate one.
+            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate lock.
             ttl: Seconds until the lock is released if its holder dies, at least 1.
-            timeout: How long to wait for other holders: 0 not at all, and None without limit. After that, `with`
-                raises `NotAcquired` and `acquire` returns False.
+            timeout: How long to wait for other holders. 0 does not wait, and None waits without limit. After the
+                timeout, `with` raises `NotAcquired` and `acquire` returns False.
         """
         return Lock(self._inner.lock(name, ttl, timeout=timeout), self._run)
 

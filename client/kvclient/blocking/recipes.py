@@ -1,4 +1,8 @@
-"""The blocking twins of the classes in `kvclient.recipes`, from which their signatures and docstrings are generated."""
+"""Blocking wrappers for the asyncio classes in `kvclient.recipes`: locks, elections, semaphores, groups and mirrors.
+
+Most wrappers hold the asyncio object as `_inner`, and run its coroutines on the client's background event loop with
+`_run`. `make signatures` copies the signatures and docstrings of public methods from the asyncio classes.
+"""
 
 import threading
 from collections.abc import Callable
@@ -39,8 +43,8 @@ class Lock(LeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait for other holders: 0 not at all, and None or -1 without limit. By default it is
-                the `timeout` that the lock was created with. The requests use the client's timeout.
+            timeout: How long to wait for other holders. 0 does not wait, and None or -1 waits without limit. The
+                default is the `timeout` that the lock was created with. The requests use the client's timeout.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.
@@ -220,9 +224,9 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
 class GroupMember(LeaseHolder):
     """A membership, returned by `Group.join`.
 
-    If its lease or its key is lost, as after a long pause, it logs a warning and rejoins with a new lease. If both
-    have survived on the server, as after an outage, it goes on with them and no watcher notices. If a newer member
-    has taken its id, it waits until that one leaves. After a release, `acquire` joins again.
+    If the member's lease or key is lost, as after a long pause, the member logs a warning and rejoins with a new lease.
+    If both still exist on the server, as after an outage, the member keeps using them and no watcher notices. If a
+    newer member has taken the id, this member waits until the id is free. After a release, `acquire` joins again.
     """
 
     _inner: AsyncGroupMember
@@ -234,11 +238,14 @@ class GroupMember(LeaseHolder):
 
     @property
     def is_held(self) -> bool:
-        """Whether this is a member, as far as it knows. It is False while it rejoins. Does not contact a server."""
+        """Whether this member believes that it is in the group; False while it rejoins. Does not contact a server."""
         return self._inner.is_held
 
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until this member is released or its client closed. Return False after `timeout`, unless it is None."""
+        """Wait until this member is released or its client is closed.
+
+        Return False if `timeout` passes first; None means no limit.
+        """
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
 
@@ -286,7 +293,8 @@ class Group(Blocking[AsyncGroup[V]]):
         barrier thus opens for all members that were present together, even if some leave before the others wait.
 
         Args:
-            timeout: How long to wait: 0 not at all, and None without limit. The cluster gets at least 1 s to answer.
+            timeout: How long to wait for more members. 0 does not wait, and None waits without limit. The cluster
+                always gets at least 1 s to answer.
 
         Raises:
             DeadlineExceeded: If too few members have been seen after `timeout`, as in an outage.
@@ -304,8 +312,8 @@ class Mirror(MirrorBase[V]):
     can raise a `KvError`. Later reads are local and succeed even during an outage; `staleness` tells how far to trust
     them. Two reads may see different revisions, so use `snapshot` for keys that belong together.
 
-    If the `values` format rejects a value, its key keeps the last good one, and `error` names it. A key that has had no
-    good value is not listed, and reading it raises `UndecodableValue`.
+    If a new value cannot be decoded, the key keeps its last good value, and `error` names the key. A key that has never
+    had a good value is not listed, and reading it raises `UndecodableValue`.
 
     After a compaction or a restore from backup, the mirror lists the keys again. So does the first read in a forked
     child. If the cluster does not answer within 1 s, that read gives the parent's contents, and `error` says why.
@@ -329,7 +337,7 @@ class Mirror(MirrorBase[V]):
         Args:
             revision: The revision of a write, or a time. A write outside the prefix causes no watch event, so the
                 mirror takes up to `check_interval` to notice it.
-            timeout: How long to wait once the keys are loaded: 0 not at all, and None without limit.
+            timeout: How long to wait once the keys are loaded. 0 does not wait, and None waits without limit.
 
         Returns:
             Whether the revision was reached.
@@ -342,6 +350,7 @@ class Mirror(MirrorBase[V]):
             self._run(self._updater.close())
 
     def _start(self) -> None:
+        """Load the keys and start the updates. If the client is closed, contents that were loaded stay readable."""
         try:
             self._run(self._updater.start())
         except ClientClosed:

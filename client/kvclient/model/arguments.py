@@ -1,4 +1,4 @@
-"""The forms that durations and leases may take as arguments."""
+"""Validates the durations and leases that users pass to the client, and converts them to seconds and lease ids."""
 
 import math
 from datetime import timedelta
@@ -41,7 +41,7 @@ def to_wait_s(timeout: Duration | None) -> float | None:
 
 
 def to_ttl_s(ttl: Duration | None) -> int:
-    """Convert a key's TTL as `to_lease_ttl_s` does. None, for a key that never expires, becomes 0."""
+    """Convert a key's TTL to whole seconds, rounding up. None, for a key that never expires, becomes 0."""
     return 0 if ttl is None else to_lease_ttl_s(ttl)
 
 

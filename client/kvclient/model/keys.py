@@ -44,25 +44,25 @@ def bounded_range(start: Text, end: Text | None, namespace: bytes = b"") -> KeyR
         ValueError: If `end` is empty or a single zero byte. The range would be empty, but the server would interpret
             it as one key or as unbounded.
     """
-    first = (namespace + to_bytes(start)) or _SMALLEST_KEY
+    first_key = (namespace + to_bytes(start)) or _SMALLEST_KEY
     if end is None:
-        return KeyRange(first, prefix_range(namespace).range_end)
+        return KeyRange(first_key, prefix_range(namespace).range_end)
     range_end = to_bytes(end)
     if range_end in (b"", b"\0"):
         raise ValueError(f"invalid range end {range_end!r}; for a range without an upper bound pass None")
-    return KeyRange(first, namespace + range_end)
+    return KeyRange(first_key, namespace + range_end)
 
 
 def prefix_range(prefix: Text) -> KeyRange:
     """Return the range of keys that start with `prefix`. An empty prefix selects all keys."""
-    first = to_bytes(prefix)
-    stem = first.rstrip(b"\xff")  # the range end increments the last byte that is below 0xff
+    first_key = to_bytes(prefix)
+    stem = first_key.rstrip(b"\xff")  # the range end increments the last byte that is below 0xff
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
-    return KeyRange(first or _SMALLEST_KEY, end)
+    return KeyRange(first_key or _SMALLEST_KEY, end)
 
 
 def key_or_prefix(key: Text, *, prefix: bool) -> KeyRange:
-    """Return the keys that the arguments `key` and `prefix` of a call select."""
+    """Return the range of all keys that start with `key` if `prefix` is True, and otherwise of `key` alone."""
     if prefix not in (True, False):  # otherwise `delete("", prefix="user/")` would delete every key
         raise TypeError(f"prefix must be True or False; write ({prefix!r}, prefix=True)")
     return prefix_range(key) if prefix else single_key(key)

@@ -6,6 +6,9 @@ import warnings
 def require_in_effect(what: str, *, is_in_effect: bool, advice: str) -> bool:
     """Implement `__bool__` for a resource such as a lock: return True if it is in effect, or raise TypeError.
 
+    A resource is *in effect* if it has been started or acquired, and has not ended. `what` names the resource in the
+    error message, and `advice` tells the user what to write instead.
+
     Neither truth value is safe for a resource that is not in effect. With True, `if client.lock(name):` would run
     without the lock. With False, `lease or None` would silently drop a lost lease.
     """
@@ -23,7 +26,7 @@ class Reminder:
         self._message = message
 
     def dismiss(self) -> None:
-        """Note that the owner has been used."""
+        """Cancel the warning, because the object that holds this reminder has been used."""
         self._message = ""
 
     def __del__(self) -> None:

@@ -1,10 +1,13 @@
-"""Choice of the ranges to request when a large range is read in pages.
+"""Chooses the ranges to request when a scan reads a large range in pages.
 
-Every Range response says how many keys the requested range holds, whatever its limit, and etcd visits each key to count
-it. So does kvstore at an old revision. Asking for "the rest" again and again therefore takes quadratic time.
+Every Range response says how many keys the requested range holds, whatever the request's limit. To count them, etcd
+visits each key, and so does kvstore at an old revision. If each request asked for all the remaining keys, a scan would
+therefore take quadratic time.
 
-`Pager` asks for narrower ranges. It cannot know where the keys lie, so it extrapolates from those that it has read, as
-an exponential search does. A guess that holds too many keys is narrowed again, and an empty one costs one request.
+`Pager` requests narrower ranges, called *windows*. It cannot know where the remaining keys lie, so it extrapolates from
+the keys that it has read, as an exponential search does. For example, if the first page runs from `a` to `b`, the next
+window ends eight times that distance further on, at `j`. A window that holds too many keys is narrowed again. An empty
+window costs only one request.
 """
 
 from dataclasses import dataclass
@@ -15,12 +18,16 @@ from kvclient.model.results import RangeResult
 
 _GROWTH: Final = 8
 """A range of more pages than this is narrowed. The new range is this many times as wide as the part already read."""
-_POSITION_BYTES: Final = 1024
+_POSITION_BYTES: Final = 1024  # how many leading bytes of a key count when distances are measured
 
 
 @dataclass(slots=True)
 class _Window:
-    """A part of the range. The width that has been read is measured from `first_key`."""
+    """A part of the range, which runs from the pager's current position to `end`.
+
+    Attributes:
+        first_key: The key from which the distance already read is measured; None until that distance is first needed.
+    """
 
     end: bytes
     first_key: bytes | None = None
@@ -31,7 +38,7 @@ class Pager:
 
     def __init__(self, keys: KeyRange) -> None:
         self._start = keys.key
-        self._windows = [_Window(keys.range_end)]  # each lies within the one before it
+        self._windows = [_Window(keys.range_end)]  # a stack, in which each window lies within the previous window
 
     @property
     def next_range(self) -> KeyRange | None:
@@ -39,7 +46,7 @@ class Pager:
         return KeyRange(self._start, self._windows[-1].end) if self._windows else None
 
     def advance(self, page: RangeResult[Any]) -> None:
-        """Move past the response to `next_range`."""
+        """Move past `page`, the response to `next_range`. If many pages remain, open a narrower window."""
         if not page.more:
             self._start = self._windows.pop().end
             return

@@ -152,7 +152,7 @@ class LeaseStatus:
     keys: tuple[bytes, ...] = ()
 
 
-OperationResult = PutResult | RangeResult[V] | DeleteResult | int
+OperationResult = PutResult | RangeResult[V] | DeleteResult | int  # an `Increment` produces an int
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +271,7 @@ class PrefixUsage:
 
 @dataclass(frozen=True, slots=True)
 class CallerUsage:
-    """What one caller has cost a node.
+    """How much of a node's time and memory one caller has used.
 
     Attributes:
         kind: "user"; "host" while authentication is disabled; or "anonymous" for all clients of one port that have not

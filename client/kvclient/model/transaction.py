@@ -74,8 +74,8 @@ class Compare:
         """Compare the key's stored bytes. If the key does not exist, every comparison is false, even `!=`.
 
         `<` and `>` take only text or bytes, with the format `BYTES` or `TEXT`. They compare bytes, not numbers:
-        `"9" > "50"` is true, also for a counter of `incr`. Test a number in Python, with `update` or on the result of
-        `incr`, or store it padded with zeros to a fixed width.
+        `"9" > "50"` is true, even if the key is a counter written by `incr`. To compare numbers, do so in Python: in
+        the function passed to `update`, or on the result of `incr`. Or store them padded with zeros to a fixed width.
         """
         return _Field(key, "VALUE")
 
@@ -110,7 +110,7 @@ class Compare:
         return Compare.version(key) == 0
 
 
-@dataclass(frozen=True)  # no `slots`, as for `Codec`
+@dataclass(frozen=True)  # with `slots`, `Put[str](...)` would raise TypeError on Python 3.11
 class Put(Generic[V]):
     """Sets `key` to `value`, with a `lease` or a `ttl` as in `Client.put`. Produces a `PutResult`."""
 
@@ -189,6 +189,7 @@ class TransactionBuilder(Generic[V]):
         return self
 
     def _require_byte_order(self, operand: object) -> None:
+        """Raise TypeError unless `<` and `>` on the stored bytes would order the values as the user expects."""
         if not is_ordered_as_bytes(self.codec) or not isinstance(operand, str | bytes):
             raise TypeError(
                 f"cannot compare a value with {operand!r} by < or >, because the server orders the stored bytes, in "
@@ -224,7 +225,7 @@ class TransactionBuilder(Generic[V]):
 class ClientTransaction(TransactionBuilder[V]):
     """The base of `Transaction` and `AsyncTransaction`. It warns if it is dropped with uncommitted operations."""
 
-    _reminder: Reminder | None = None
+    _reminder: Reminder | None = None  # issues that warning; created with the first operation
 
     def _add(self, branch: list[Operation[V]], operations: tuple[Operation[V], ...]) -> None:
         super()._add(branch, operations)

@@ -25,7 +25,10 @@ class UndecodableValue(ValueError):
 
 
 class _UndecodableEntry(KeyValue[Any]):
-    """An entry of a listing, whose `value` raises `UndecodableValue`. It compares and prints as the stored entry."""
+    """Stands in for an entry whose value cannot be decoded, in a result with many entries.
+
+    Reading `value` raises `UndecodableValue`. Comparing and printing use the raw entry instead.
+    """
 
     _stored: KeyValue
     _message: str
@@ -50,7 +53,7 @@ class _UndecodableEntry(KeyValue[Any]):
         return type(self), (self._stored, self._message)
 
 
-# Not `slots`, with which `Codec[User](...)` raises TypeError on Python 3.11.
+# This class has no `slots`, because `Codec[User](...)` would then raise TypeError on Python 3.11.
 @dataclass(frozen=True)
 class Codec(Generic[V]):
     """The format of values, for the `values` option of a client or namespace: `BYTES`, `TEXT`, `JSON` or your own.
@@ -110,8 +113,9 @@ def encode_value(codec: Codec[V], value: V | str) -> bytes:
 def decode_value(codec: Codec[V], key: bytes, raw: bytes, lease: int = 0) -> V:
     """Decode the value of `key`, which is attached to `lease`, or raise `UndecodableValue`.
 
-    Locks and elections share their keys, `NAME/<lease id in hex>`, with etcd's clients and so ignore the codec. If the
-    codec rejects such a value, the result is text. Leaving the key out would falsify counts, limits and watches.
+    The keys of locks and elections, `NAME/<lease id in hex>`, are an exception. They are shared with etcd's clients, so
+    their values need not be in the codec's format. If the codec rejects such a value, it is returned as text. Skipping
+    the key instead would make counts, limits and watches wrong.
     """
     try:
         return codec.decode(raw)
@@ -135,7 +139,7 @@ def has_one_encoding(codec: Codec[Any]) -> bool:
 
 
 def holds_value(codec: Codec[V], kv: KeyValue, value: V | str) -> bool:
-    """Return whether `kv` holds `value`, in whichever encoding."""
+    """Return whether `kv` holds `value`, even if it was encoded differently, such as JSON with other spacing."""
     try:
         stored = decode_value(codec, kv.key, kv.value)
         return encode_value(codec, stored) == encode_value(codec, value)
@@ -159,7 +163,7 @@ def decode_entry(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
 
 
 def decode_range(codec: Codec[V], result: RangeResult, *, keys_only: bool = False) -> RangeResult[V]:
-    """Decode the values in `result`, unless the read asked for none."""
+    """Decode the values in `result`. The result of a `keys_only` read has no values, and is returned unchanged."""
     if codec is not BYTES and not keys_only:
         result = _replace(result, kvs=tuple(decode_entry(codec, kv) for kv in result))
     return cast("RangeResult[V]", result)
@@ -177,7 +181,7 @@ def decode_event(codec: Codec[V], event: Event) -> Event[V]:
 def decode_txn(codec: Codec[V], txn: TxnResult) -> TxnResult[V]:
     """Decode the values that a transaction has read."""
     if codec is not BYTES:
-        results = (decode_range(codec, one) if isinstance(one, RangeResult) else one for one in txn.results)
+        results = (decode_range(codec, result) if isinstance(result, RangeResult) else result for result in txn.results)
         txn = _replace(txn, results=tuple(results))
     return cast("TxnResult[V]", txn)
 

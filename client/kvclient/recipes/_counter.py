@@ -1,4 +1,8 @@
-"""The request behind `Client.incr`, its errors, and the client-side addition for servers that lack the request."""
+"""Helpers for `Client.incr`. A counter is a signed 64-bit integer, stored as decimal text.
+
+kvstore increments a counter on the server, with the request that `increment_call` builds. etcd has no such request, so
+the client then reads the key, applies `add`, and writes the result back.
+"""
 
 import re
 from typing import Final
@@ -9,7 +13,7 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
 from kvclient._connection.calls import Call, new_lease_id
 from kvclient.errors import Code, FailedPrecondition, OutOfRange
 
-_VALUES: Final = range(-(2**63), 2**63)
+_INT64_RANGE: Final = range(-(2**63), 2**63)
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
@@ -17,7 +21,7 @@ def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
     """Build a call that returns the counter's value, and whether it was left unchanged to avoid an overflow."""
     if not isinstance(by, int) or isinstance(by, bool):
         raise TypeError(f"by must be an integer, not {by!r}")
-    if by not in _VALUES:
+    if by not in _INT64_RANGE:
         raise ValueError(f"by must fit in 64 bits, and {by} does not")
 
     def parse(response: IncrementResponse) -> tuple[int, bool]:
@@ -26,22 +30,23 @@ def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
 
     lease = LeaseGrantRequest(ID=new_lease_id(), TTL=ttl_s, ends_with_keys=True) if ttl_s else None
     request = Increment(key=key, deltas=[by], lease_if_missing=lease)
+    # The method path is empty because there is no unary RPC: only the session stream carries this request.
     return Call("", request, IncrementResponse, parse, is_read=False)
 
 
 def add(value: bytes | None, *, by: int, endpoint: str) -> bytes:
-    """Return the counter `value` plus `by`, or raise the error that kvstore's state machine would."""
+    """Return the counter `value` plus `by`. None counts as 0. The errors match those of a server-side increment."""
     if value is not None and not _is_counter(value):
         message = "the value is not a 64-bit decimal integer"
         raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
     current = int(value or 0)
-    if current + by not in _VALUES:
+    if current + by not in _INT64_RANGE:
         raise overflow_error(current, by, endpoint=endpoint)
     return b"%d" % (current + by)
 
 
 def _is_counter(value: bytes) -> bool:
-    return _DECIMAL.fullmatch(value) is not None and int(value) in _VALUES
+    return _DECIMAL.fullmatch(value) is not None and int(value) in _INT64_RANGE
 
 
 def overflow_error(value: int, by: int, *, endpoint: str) -> OutOfRange:

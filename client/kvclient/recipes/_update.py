@@ -1,4 +1,9 @@
-"""Optimistic read-modify-write of one key: read it, compute a value, and write that only if the key is unchanged."""
+"""Optimistic read-modify-write for `Client.update`: read a key, compute a value, and write it if the key is unchanged.
+
+`AsyncClient._update` runs the retry loop, and keeps its state in an `UpdateState`. An attempt *conflicts* if someone
+else has written the key since it was read. After repeated conflicts, the key is *contended*. The client's updates of
+that key then take *turns*, one at a time. Each also pauses for a random part of a backoff *window* before it reads.
+"""
 
 import asyncio
 import enum
@@ -35,13 +40,25 @@ _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 # whereas the winner's next update takes two (a read and a write). So a client that updates in a loop cannot starve the
 # others. If the retry fails too, the client waits for its turn, and reads the key again.
 ATTEMPTS_PER_READ: Final = 2
+
+# The backoff window.
 _WINDOW_MAX_S: Final = 1.0
 _WINDOW_GROWTH: Final = 1.5  # per conflict
 _WINDOW_DECAY: Final = 0.9  # per success
 
 
 class UpdateState(Generic[V]):
-    """The state of one update across its attempts."""
+    """The state of one update across its attempts.
+
+    Args:
+        contended: The client's contended keys, shared by all its updates.
+        prefix: The prefix of the client's namespace.
+        caller: The thread or task that makes the update.
+
+    Attributes:
+        current: The key as it was last read, or None if it is absent.
+        new_value: The value that the latest attempt writes, or None for a deletion.
+    """
 
     def __init__(
         self,
@@ -58,7 +75,7 @@ class UpdateState(Generic[V]):
     ) -> None:
         self._values = values
         self._ttl_s = to_ttl_s(ttl)
-        self._keeps_lease = keeps_lease  # whether the TTL is only for a missing key
+        self._keeps_lease = keeps_lease  # if set, an existing key keeps its lease, and only a new key gets the TTL
         self.current: KeyValue | None = None
         self.new_value: V | None = None
         self._key = to_bytes(key)
@@ -142,10 +159,10 @@ class UpdateState(Generic[V]):
         return self._conflicts > 0 or self._stored_key in self._contended
 
     async def wait_for_turn(self) -> None:
-        """Wait until the next attempt is due."""
+        """Wait until the client's earlier updates of this key have finished, and then for a random backoff."""
         if self._contention is None:
-            known = self._contended.get(self._stored_key)
-            if known is None or known.is_over:
+            earlier_contention = self._contended.get(self._stored_key)
+            if earlier_contention is None or earlier_contention.is_over:
                 self._forget_past_contention()
                 if not self._conflicts:
                     return

@@ -1,4 +1,9 @@
-"""Groups, for service discovery and barriers. Each member is the key `NAME/<id>`, attached to the member's lease."""
+"""Groups, for service discovery and barriers, as returned by `Client.group`.
+
+Each member is the key `NAME/<id>`, attached to the member's lease, so a member that dies drops out when its lease
+expires. `AsyncGroup` lists and watches these keys. `AsyncGroupMember` owns one key, and rejoins in the background if
+the key or its lease is lost.
+"""
 
 import asyncio
 import logging
@@ -39,6 +44,7 @@ logger = logging.getLogger(__name__)
 
 
 def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] | None:
+    """Decode a member's key. Return None for a key of a nested group, and raise ValueError for an invalid member."""
     if b"/" in kv.key.removeprefix(prefix):  # it belongs to a longer name, such as the group NAME/web
         return None
     if not kv.lease:
@@ -68,7 +74,8 @@ class AsyncGroup(Generic[V]):
         self._values = values
         self._parse = partial(_parse_member, self._range.key, values)
         self._listed = Entries(self._range.key, self._parse)  # kept so that `members` reports a bad entry only once
-        # The members that have joined through this object and have yet to `wait_for`, with their thread or task.
+        # Maps each member that joined through this object to the thread or task that joined. The entry is removed when
+        # that caller's first `wait_for` succeeds, or when the member leaves.
         self._arrivals: dict[AsyncGroupMember, object] = {}
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
@@ -91,8 +98,8 @@ class AsyncGroup(Generic[V]):
 
         A key without a lease, or with data that the `values` format rejects, is left out and logged as a warning.
         """
-        found = await self._connections.run(calls.range_(self._range), self._timeout_s)
-        self._listed.replace(found)
+        listing = await self._connections.run(calls.range_(self._range), self._timeout_s)
+        self._listed.replace(listing)
         return _data_by_id(self._listed.by_arrival())
 
     def watch(self) -> AsyncObserver[dict[str, V]]:
@@ -107,7 +114,8 @@ class AsyncGroup(Generic[V]):
         barrier thus opens for all members that were present together, even if some leave before the others wait.
 
         Args:
-            timeout: How long to wait: 0 not at all, and None without limit. The cluster gets at least 1 s to answer.
+            timeout: How long to wait for more members. 0 does not wait, and None waits without limit. The cluster
+                always gets at least 1 s to answer.
 
         Raises:
             DeadlineExceeded: If too few members have been seen after `timeout`, as in an outage.
@@ -152,7 +160,7 @@ async def _follow_until(informer: Informer[Any], count: int, *, since: int, time
             while len(informer.entries.by_arrival()) < count:
                 await informer.advance(coalesce=False)
     except TimeoutError:
-        if since:  # a short wait ends before the watch has caught up with the present
+        if since:  # the watch may not have reached the present yet, so list the current members
             await informer.watch.close()
             await informer.load()
 
@@ -170,7 +178,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._data = data
         self._joined_revision = 0  # the revision of the first put of the member's key
         self._written_revision = 0  # the revision of the latest put
-        self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
+        self._rejoiner: asyncio.Task[None] | None = None  # runs `_rejoin_when_lost` from the join until the release
         self._reminder = Reminder("join() was never awaited or entered, so this client did not join the group")
 
     @property
@@ -180,7 +188,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     @property
     def is_held(self) -> bool:
-        """Whether this is a member, as far as it knows. It is False while it rejoins. Does not contact a server."""
+        """Whether this member believes that it is in the group; False while it rejoins. Does not contact a server."""
         return super().is_held and self._require_keep_alive().key is not None
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -201,7 +209,10 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return math.inf if self.loss_error() is None else 0.0  # a member excludes nobody, so its work may go on
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until this member is released or its client closed. Return False after `timeout`, unless it is None."""
+        """Wait until this member is released or its client is closed.
+
+        Return False if `timeout` passes first; None means no limit.
+        """
         self._connections.check_loop()
         if self._require_keep_alive().is_inherited or self._rejoiner is None:
             return True
@@ -232,7 +243,12 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 logger.warning("rejoined the group as %s with %s", name, lease)
 
     async def _rejoin(self, own_leases: set[int]) -> None:
-        """Go on with the lease and the key if they have survived, and otherwise replace them. Retry until done."""
+        """Rejoin the group, retrying until that succeeds. Reuse the lease and the key if they still exist.
+
+        Args:
+            own_leases: The ids of this member's leases, by which it tells its own key from another member's. Each new
+                lease is added to the set.
+        """
         while True:
             try:
                 await self._recover_lease()
@@ -251,9 +267,10 @@ class AsyncGroupMember(AsyncLeaseHolder):
             await asyncio.sleep(restart_delay_s(self._connections.context.rng))
 
     async def _recover_lease(self) -> None:
+        """Resume renewing a lease that counts as lost, if it still exists on the server."""
         keep_alive = self._require_keep_alive()
         if keep_alive.is_lost:
-            with suppress(RequestRejected, ClusterChanged):  # a new lease may do better
+            with suppress(RequestRejected, ClusterChanged):  # `_rejoin` then tries a new lease
                 recovered = await keep_alive.recover()
                 self._keep_alive = recovered or keep_alive
 
@@ -272,11 +289,11 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return result.succeeded
 
     async def _wait_until_id_is_free(self, own_leases: set[int]) -> KeyValue | None:
-        """Wait while a newer member uses the same id. Return the key's version to replace, or None if it is absent."""
+        """Wait while a newer member uses the same id. Then return the stored key, or None if it is absent."""
         key_range = single_key(self._key)
         while True:
-            found = await self._connections.run_unary(calls.range_(key_range), self._timeout_s)
-            kv = next(iter(found), None)
+            result = await self._connections.run_unary(calls.range_(key_range), self._timeout_s)
+            kv = next(iter(result), None)
             if kv is None:
                 return None
             was_edited_by_hand = not kv.lease
@@ -286,7 +303,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
             logger.warning("another member has taken the id %s; waiting until it leaves", to_printable(self._key))
             await self._require_keep_alive().stop(self._timeout_s)
-            cursor = WatchCursor(key_range, start_revision=found.revision + 1, prev_kv=False)
+            cursor = WatchCursor(key_range, start_revision=result.revision + 1, prev_kv=False)
             watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
             try:
                 await watch.next()

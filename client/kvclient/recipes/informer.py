@@ -1,6 +1,7 @@
-"""The loop with which mirrors, groups and elections follow their keys: list, watch, and list again if the watch fails.
+"""Keeps a local copy of the keys under a prefix, for mirrors, groups and elections.
 
-It is named after its counterpart in Kubernetes.
+`Informer`, named after its counterpart in Kubernetes, lists the keys, watches them, and lists them again if the watch
+fails. It stores them in `Entries`. `AsyncObserver` presents the changes to the application as an iterator.
 """
 
 import asyncio
@@ -46,8 +47,8 @@ class Entries(Generic[V]):
     `parse` converts each key. It returns None to skip the key, or raises ValueError to report the key as bad.
 
     Attributes:
-        good: The last version of each key that `parse` accepted.
-        errors: Why the present version of a key was not accepted.
+        good: For each name, the last version that `parse` accepted. It is kept if a later version is bad.
+        errors: For each name whose current version is bad, the error that `parse` raised.
     """
 
     def __init__(self, prefix: bytes, parse: Callable[[KeyValue], KeyValue[V] | None]) -> None:
@@ -62,17 +63,17 @@ class Entries(Generic[V]):
         return sorted(present, key=lambda kv: kv.create_revision)
 
     def replace(self, kvs: Iterable[KeyValue]) -> None:
-        """Apply a listing of all keys."""
-        listed = {to_name(kv.key.removeprefix(self.prefix)): kv for kv in kvs}
-        known = self.good.keys() | self.errors.keys()
-        for name in known - listed.keys():
+        """Replace the contents with `kvs`, a complete listing of the prefix."""
+        kvs_by_name = {to_name(kv.key.removeprefix(self.prefix)): kv for kv in kvs}
+        known_names = self.good.keys() | self.errors.keys()
+        for name in known_names - kvs_by_name.keys():
             self.update(name, None)
-        for name, kv in listed.items():
+        for name, kv in kvs_by_name.items():
             self.update(name, kv)
 
     def update(self, name: str, kv: KeyValue | None) -> None:
         """Apply a put, or a deletion if `kv` is None."""
-        reported = self.errors.pop(name, None)
+        previous_error = self.errors.pop(name, None)
         try:
             parsed = None if kv is None else self._parse(kv)
             if parsed is not None:
@@ -81,7 +82,7 @@ class Entries(Generic[V]):
                 self.good.pop(name, None)
         except ValueError as error:
             self.errors[name] = copy(error)  # without the traceback, which would keep the watch alive
-            if str(error) != str(reported):
+            if str(error) != str(previous_error):
                 logger.warning("ignoring a bad entry: %s", self.errors[name])
 
 
@@ -108,7 +109,7 @@ class Informer(Generic[V]):
         self.watch_after(0)
 
     def watch_after(self, revision: int) -> None:
-        """Replace the watch. The new one starts when it is first read."""
+        """Replace the watch with a watch for the changes after `revision`. It starts when it is first read."""
         cursor = WatchCursor(prefix_range(self.entries.prefix), start_revision=revision + 1, prev_kv=False)
         self.watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self.timeout_s)
         cursor.cluster_id = self.cluster_id
@@ -116,7 +117,7 @@ class Informer(Generic[V]):
     async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf) -> None:
         """List the keys at `revision`, where 0 means the latest. All pages of the first listing share one timeout."""
         started_at = clock()
-        previous = self.watch
+        previous_watch = self.watch
         deadline = math.inf if self.listed_revision else started_at + self.timeout_s
         scan = calls.Scan(prefix_range(self.entries.prefix), revision=revision, keys_only=False)
         patience_s = BACKGROUND_PATIENCE_S if self.error else None
@@ -132,7 +133,7 @@ class Informer(Generic[V]):
             cluster_id = self._connections.context.cluster.id
             kvs += scan.consume_page(page)
 
-        if self.watch is previous:  # otherwise a concurrent call was faster
+        if self.watch is previous_watch:  # otherwise a concurrent call was faster
             self.entries.replace(kvs)
             self.cluster_id = cluster_id
             self.listed_revision = revision
@@ -198,12 +199,12 @@ def _versions(kvs: list[KeyValue[Any]]) -> list[tuple[bytes, int]]:
 
 
 class AsyncObserver(AsyncIterator[T], Generic[T]):
-    """The asyncio version of `Observer`."""
+    """The asyncio version of `Observer`: an iterator that yields the current state, and then each new state."""
 
     def __init__(self, informer: Informer[Any], view: Callable[[list[KeyValue[Any]]], T]) -> None:
         self._informer = informer
-        self._view = view
-        self._reported: list[tuple[bytes, int]] | None = None
+        self._view = view  # converts the entries, oldest first, to the item that is yielded
+        self._reported: list[tuple[bytes, int]] | None = None  # the `_versions` of the entries last yielded
 
     async def __anext__(self) -> T:
         kvs = await self._next_change()
@@ -211,6 +212,7 @@ class AsyncObserver(AsyncIterator[T], Generic[T]):
         return self._view(kvs)
 
     async def _next_change(self) -> list[KeyValue[Any]]:
+        """Wait until the entries differ from the entries last yielded, and return them."""
         while await self._informer.advance(coalesce=False):
             kvs = self._informer.entries.by_arrival()
             if self._is_change(kvs):

@@ -1,11 +1,14 @@
 """Distributed locks and leader elections, compatible with etcd's `clientv3/concurrency` package.
 
-Each contender creates the key `NAME/<lease id in hex>`, attached to its lease, so a crashed contender leaves the queue
-when the lease expires. The key with the lowest create revision holds the lock, and that revision is the fencing token.
-A waiter watches only its predecessor, the key just ahead of its own, so a release wakes one waiter.
-An election is a lock whose key carries a value.
+A *contender* is a client that holds the lock or waits for it. Each contender creates the key `NAME/<lease id in hex>`,
+attached to its lease. These keys, ordered by create revision, are the lock's *queue*. A crashed contender leaves the
+queue when its lease expires.
 
-Other keys can lie under NAME/, such as those of the lock NAME/part. etcd's clients wait for them; this one skips them.
+The first contender holds the lock, and its create revision is the fencing token. A waiter watches only the key just
+ahead of its own, so a release wakes one waiter. An election is a lock whose key carries a value.
+
+Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients wait for such keys, but
+this client skips them.
 """
 
 import asyncio
@@ -46,7 +49,8 @@ from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
 logger = logging.getLogger(__name__)
 
-_LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")  # 63 random bits; a shorter number is more likely the name of data
+# A lease id in hex. Ids have up to 63 random bits, so a key that ends in a shorter number is probably ordinary data.
+_LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
 
@@ -65,7 +69,8 @@ def _is_intact(queue: KeyRange, kv: KeyValue) -> bool:
 async def _is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue) -> bool:
     """Decide whether a key is in the queue. Waiters and observers share this rule, and so agree on the holder.
 
-    A contender whose key was overwritten may not know yet. It keeps its place until its lease ends.
+    Someone may overwrite a contender's key, and so detach it from its lease. The contender may not have noticed yet, so
+    it keeps its place until the lease in the key's name ends.
     """
     if _is_intact(queue, kv):
         return True
@@ -109,7 +114,8 @@ def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tupl
 
 
 async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyValue | None:
-    for limit in (1, 0):  # all keys are needed only if the first is not a contender
+    """Return the key of the first contender, or None if the queue is empty."""
+    for limit in (1, 0):  # read the oldest key, and then all keys only if that key is not a contender
         response = await connections.run_unary(_by_create_revision(queue, "ASCEND", limit=limit), None)
         holder = await _first_contender(connections, queue, response)
         if holder is not None or not response.more:
@@ -118,7 +124,13 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
 
 
 def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int = 0) -> Call[RangeResult]:
-    """Build a call that reads at most `limit` keys created no later than revision `up_to`. 0 lifts either bound."""
+    """Build a call that reads the queue's keys, sorted by create revision.
+
+    Args:
+        order: "ASCEND" or "DESCEND".
+        limit: The most keys to read, or 0 for no limit.
+        up_to: The highest create revision to include, or 0 for no bound.
+    """
     call = range_(queue, limit=limit)
     call.request.MergeFrom(rpc.RangeRequest(sort_target="CREATE", sort_order=order, max_create_revision=up_to))
     return call
@@ -152,8 +164,8 @@ class AsyncLock(AsyncLeaseHolder):
         self._name = name
         self._value = to_bytes(value)
         self._wait_s = to_wait_s(wait_s)
-        self._lookahead = 1  # how many of the contenders ahead `_blockers` must see; 0 for all
-        self._create_revision = 0
+        self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
+        self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
 
     @property
     def key(self) -> bytes:
@@ -192,8 +204,8 @@ class AsyncLock(AsyncLeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait for other holders: 0 not at all, and None or -1 without limit. By default it is
-                the `timeout` that the lock was created with. The requests use the client's timeout.
+            timeout: How long to wait for other holders. 0 does not wait, and None or -1 waits without limit. The
+                default is the `timeout` that the lock was created with. The requests use the client's timeout.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.
@@ -242,7 +254,10 @@ class AsyncLock(AsyncLeaseHolder):
         return True
 
     async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
-        """Take the lock or raise. The uses of one object take turns: each keeps `_mutex` until its release."""
+        """Join the queue and wait for the lock. Raise `NotAcquired` after `wait_s`.
+
+        Threads or tasks that share this object take turns: each holds `_mutex` until it releases the lock.
+        """
         wait_until = math.inf if wait_s is None else clock() + wait_s
         self._connections.check_loop()
         self._reset_if_forked()
@@ -284,7 +299,10 @@ class AsyncLock(AsyncLeaseHolder):
                 self._mutex.release()
 
     async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
-        """Wait for other contenders until `wait_until`. The server's first answer may take until `deadline`."""
+        """Wait until no earlier contender blocks this contender. Raise `NotAcquired` at time `wait_until`.
+
+        The first read of the queue may take until `deadline`, so that even a caller who does not wait gets an answer.
+        """
         blocker: bytes | None = None
         limit = self._lookahead + 1 if self._lookahead else 0  # this contender's own key comes first; 0 reads all
         while blocker is None or clock() < wait_until:
@@ -293,16 +311,16 @@ class AsyncLock(AsyncLeaseHolder):
             answer_by = max(deadline, wait_until) if is_first_look else wait_until
             left_s = remaining_s(answer_by, clock())
             try:
-                position = await self._connections.run(call, min(self._timeout_s, left_s))
-                ahead = await self._contenders(position.kvs[1:])
+                page = await self._connections.run(call, min(self._timeout_s, left_s))
+                ahead = await self._contenders(page.kvs[1:])
             except (Unavailable, DeadlineExceeded):
                 if is_first_look and clock() >= wait_until:
                     raise
                 await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
 
-            self._require_own_key_first(position.kvs)
-            is_page_full = len(position.kvs) == limit
+            self._require_own_key_first(page.kvs)
+            is_page_full = len(page.kvs) == limit
             if is_page_full and len(ahead) < self._lookahead:
                 limit = 0  # unrelated keys took up part of the page, so more contenders may follow
                 continue
@@ -314,7 +332,7 @@ class AsyncLock(AsyncLeaseHolder):
                 return
             blocker = blockers[0].key
             if clock() < wait_until:
-                await self._wait_for_change(blockers, since=position.revision, deadline=wait_until)
+                await self._wait_for_change(blockers, since=page.revision, deadline=wait_until)
 
         message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
         raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
@@ -325,7 +343,7 @@ class AsyncLock(AsyncLeaseHolder):
             raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
 
     async def _contenders(self, kvs: Sequence[KeyValue]) -> list[KeyValue]:
-        """Select the contenders, and warn of other keys that do not belong to a nested name."""
+        """Return the contenders among `kvs`. Warn about other keys, unless they belong to a nested name."""
         contenders = []
         strays = []
         for kv in kvs:
@@ -338,7 +356,10 @@ class AsyncLock(AsyncLeaseHolder):
         return contenders
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        """Return the contenders to wait for, at least one of which must leave. An empty result grants the lock."""
+        """Return the contenders to wait for, at least one of which must leave. An empty result grants the lock.
+
+        `ahead` holds the preceding contenders, nearest first. Semaphores and read locks override this method.
+        """
         return ahead
 
     async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
@@ -368,7 +389,11 @@ class AsyncLock(AsyncLeaseHolder):
 
 
 class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
-    """Reports only the first contender of a queue."""
+    """Yields an election's leader, the first contender in its queue, whenever the leader or its value changes.
+
+    Closing the informer's watch makes its next `advance` list the keys at once, instead of waiting for an event. This
+    class uses that to poll, and to confirm a change before reporting it.
+    """
 
     def __init__(
         self, connections: ConnectionManager, queue: KeyRange, decode: Callable[[KeyValue | None], KeyValue[V] | None]
@@ -469,7 +494,9 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         super().__init__(connections, name, value=encode_value(values, value), **options)
         self._values = values
         self._reminder = Reminder("campaign() was never awaited or entered, so this client did not become the leader")
-        self._is_unclaimed = False  # whether the campaign has been won, and no `with` or `acquire` has followed yet
+        # Whether the campaign has been won, and no `with` or `acquire` has followed yet. The next `with` or `acquire`
+        # then takes over this leadership instead of campaigning again.
+        self._is_unclaimed = False
 
     def __await__(self) -> Generator[Any, None, Self]:
         yield from self._campaign(Use(asyncio.current_task())).__await__()

@@ -1,7 +1,11 @@
 """A mirror: a local, read-only copy of the keys under a prefix, kept current by a watch.
 
-A silent watch can mean that nothing changed, or that its server is cut off. To tell which, the mirror periodically
-reads the store's revision linearizably, and requests progress notifications until the watch has reached that revision.
+`MirrorUpdater` runs two background tasks. The first applies the watch's events, and publishes each new state as an
+immutable `MirrorSnapshot`. The application reads the latest snapshot through `Mirror` or `AsyncMirror`.
+
+The second task *checks* that the copy is current. A silent watch can mean that nothing has changed, or that its server
+is cut off. To tell which, the task periodically reads the store's revision linearizably, and requests progress
+notifications until the watch has reached that revision.
 """
 
 import asyncio
@@ -30,8 +34,8 @@ from kvclient.model.values import Codec, UndecodableValue, decode_value
 from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
 
 CHECK_INTERVAL_S: Final = 5.0
-_POLL_INTERVAL_S: Final = 0.005
-_PROGRESS_INTERVAL_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.005  # how often `wait_for` looks at the snapshot
+_PROGRESS_INTERVAL_S: Final = 0.1  # the pause between requests for a progress notification
 _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
 
 
@@ -64,6 +68,7 @@ class MirrorSnapshot(Mapping[str, V]):
 
 
 def _require_decodable(codec: Codec[V], kv: KeyValue) -> KeyValue:
+    """Return `kv` with its raw value, or raise `UndecodableValue` if the codec rejects that value."""
     decode_value(codec, kv.key, kv.value, kv.lease)
     return kv
 
@@ -90,7 +95,7 @@ class MirrorUpdater(Generic[V]):
         self._interval_s = interval_s
         self._checked_at = -math.inf  # when the read for the latest check was requested
         self._tasks: list[asyncio.Task[None]] = []
-        self._catching_up: asyncio.Task[None] | None = None
+        self._catching_up: asyncio.Task[None] | None = None  # lists the keys again after a fork or on a new event loop
 
     @property
     def needs_start(self) -> bool:
@@ -114,7 +119,7 @@ class MirrorUpdater(Generic[V]):
         return self.informer.error
 
     async def start(self) -> None:
-        """List the keys unless they are being updated, and keep them current from now on."""
+        """Load the keys if necessary, and keep them current from now on. Safe to call repeatedly."""
         if self.snapshot is None and not self.informer.is_closed:
             await self.informer.load()
             self._publish()
@@ -128,7 +133,7 @@ class MirrorUpdater(Generic[V]):
             apply_events = partial(self.informer.advance, coalesce=True)
             steps = (apply_events, self._confirm)
             try:
-                if self._tasks:  # they have stopped, and nobody knows for how long
+                if self._tasks:  # earlier tasks have stopped, so the contents may be arbitrarily old
                     self._catching_up = self._connections.spawn(self._catch_up())
                 self._tasks = [self._connections.spawn(self._repeat(step)) for step in steps]
             except ClientClosed:
@@ -147,7 +152,10 @@ class MirrorUpdater(Generic[V]):
             await asyncio.wait(running)
 
     async def wait_for(self, revision: Moment, timeout_s: float | None) -> bool:
-        """Return whether the contents reach `revision` in time. Polls, as an `asyncio.Event` breaks after a fork."""
+        """Wait until the contents reach `revision`, and return whether they did so in time.
+
+        This method polls, because an `asyncio.Event` would stop working after a fork.
+        """
         lookup_timeout_s = min(self.informer.timeout_s, request_timeout_s(timeout_s))
         revision = await to_revision(self._connections, revision, lookup_timeout_s)
         await self.start()
@@ -175,6 +183,7 @@ class MirrorUpdater(Generic[V]):
             await asyncio.wait([self._catching_up])
 
     async def _repeat(self, step: Callable[[], Awaitable[object]]) -> None:
+        """Run `step` and publish a new snapshot, again and again, until the mirror or the client is closed."""
         # A task that ends with an exception stores its traceback, which would keep the connections alive.
         with suppress(asyncio.CancelledError):
             await self._wait_until_caught_up()
@@ -197,44 +206,49 @@ class MirrorUpdater(Generic[V]):
         self._checked_at = max(self._checked_at, informer.confirmed_at)  # a listing counts as a check
         due_in_s = 0.0 if informer.error else self._checked_at + self._interval_s - clock()
         await asyncio.sleep(max(pause_s, due_in_s))
-        # In an outage, one failed check has set `error`. It is enough that the watch keeps trying.
+        # During an outage, further checks add nothing: `error` is already set, and the watch keeps reconnecting.
         while informer.error and informer.watch._is_reconnecting:  # noqa: ASYNC110, SLF001
             await asyncio.sleep(CALLER_PATIENCE_S)
 
         watch = informer.watch
         cluster_id = informer.cluster_id
-        reached = watch.revision
+        watch_revision = watch.revision
         revision, self._checked_at = await self._read_revision()
-        is_restored = revision < reached or cluster_id != self._connections.context.cluster.id
+        is_restored = revision < watch_revision or cluster_id != self._connections.context.cluster.id
 
         advanced_at = clock()
         while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:
-            reached = watch.revision
-            if reached >= revision:
+            watch_revision = watch.revision
+            if watch_revision >= revision:
                 informer.confirmed_at = self._checked_at
                 informer.error = None
                 return
             await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
             await asyncio.sleep(pause_s)
-            if watch.revision > reached:
+            if watch.revision > watch_revision:
                 advanced_at = clock()
         await watch.close()
 
     async def _read_revision(self) -> RevisionRead:
-        """Read the store's revision, unless a lock or a member of this client has done so since the last check."""
+        """Return the store's revision, from a linearizable read made since the last check.
+
+        The client's locks and group members read their own keys regularly. A recent read of theirs is reused.
+        """
         informer = self.informer
-        shared = self._connections.context.latest_key_check
-        is_recent = shared.requested_at > max(self._checked_at, informer.confirmed_at)
-        is_overtaken = shared.revision < informer.watch.revision  # only a new read can tell that from a restore
+        key_check = self._connections.context.latest_key_check
+        is_recent = key_check.requested_at > max(self._checked_at, informer.confirmed_at)
+        # A revision behind the watch may just be old, or may mean that the cluster was restored. A new read tells
+        # which.
+        is_overtaken = key_check.revision < informer.watch.revision
         if is_recent and not is_overtaken and informer.error is None:
-            return shared
+            return key_check
 
         requested_at = clock()
         # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
         first_key = prefix_range(informer.entries.prefix).key
         call = calls.range_(single_key(first_key), count_only=True)
-        found = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
-        return RevisionRead(found.revision, requested_at)
+        result = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
+        return RevisionRead(result.revision, requested_at)
 
     def _publish(self) -> None:
         self.snapshot = MirrorSnapshot(self.informer.entries, self.informer.watch.revision, self._codec)
@@ -276,9 +290,9 @@ class MirrorBase(Mapping[str, V]):
 
     @property
     def error(self) -> KvError | UndecodableValue | None:
-        """The error that keeps the mirror from updating, else the error of an undecodable value, else None.
+        """The mirror's current problem, or None. The mirror keeps trying to update after any error.
 
-        The mirror keeps trying after either.
+        An error that prevents updates takes precedence over the error of an undecodable value.
         """
         if self._updater.snapshot is None:
             return None
@@ -307,6 +321,7 @@ class MirrorBase(Mapping[str, V]):
         return self.snapshot().values()
 
     def _start(self) -> None:
+        """Start or resume the updates, when a read finds that they are not running."""
         raise NotImplementedError
 
 
@@ -333,7 +348,7 @@ class AsyncMirror(MirrorBase[V]):
         Args:
             revision: The revision of a write, or a time. A write outside the prefix causes no watch event, so the
                 mirror takes up to `check_interval` to notice it.
-            timeout: How long to wait once the keys are loaded: 0 not at all, and None without limit.
+            timeout: How long to wait once the keys are loaded. 0 does not wait, and None waits without limit.
 
         Returns:
             Whether the revision was reached.

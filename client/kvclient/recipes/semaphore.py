@@ -1,7 +1,8 @@
 """Semaphores and read-write locks, which use the wait queue of `kvclient.recipes.locks`.
 
-They differ from a lock only in which earlier contenders block a new contender. No contender overtakes its blockers, so
-both recipes are fair, and a writer is not starved by readers.
+Each holder or waiter, called a *contender*, has a key in that queue. These recipes differ from a lock only in
+`_blockers`, which selects the earlier contenders that a new contender must wait for. No contender overtakes its
+blockers, so both recipes are fair, and a writer is not starved by readers.
 """
 
 import asyncio
@@ -19,10 +20,12 @@ from kvclient.recipes.locks import AsyncLock
 _READER: Final = b"read"  # the value of a reader's key
 _PERMIT: Final = b"permit"  # the value of a permit's key
 
-L = TypeVar("L")
+L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
 
 
 class _Permit(AsyncLock):
+    """One permit of a semaphore. It is granted once fewer than `limit` contenders, all of them permits, are ahead."""
+
     def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
         super().__init__(connections, name, value=_PERMIT, **options)
         self._lookahead = limit
@@ -35,9 +38,11 @@ class _Permit(AsyncLock):
 
 
 class _ReadLock(AsyncLock):
+    """The read side of a read-write lock. It is granted once no writer is ahead."""
+
     def __init__(self, connections: ConnectionManager, name: Text, **options: Any) -> None:
         super().__init__(connections, name, value=_READER, **options)
-        self._lookahead = 0
+        self._lookahead = 0  # look at all earlier contenders, since any of them may be a writer
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
         writers = [contender for contender in ahead if contender.value != _READER]
@@ -64,7 +69,11 @@ class HeldPermits(Generic[L]):
         self._permits[permit] = _Holding(self._current_owner(), is_block)
 
     def find(self, *, is_block: bool | None = None) -> L:
-        """Return the caller's newest permit of the given kind or, if it has none, the oldest of another caller."""
+        """Return the caller's newest permit. If the caller has none, return the oldest permit of any other caller.
+
+        Args:
+            is_block: True considers only the permits of `with` blocks, False only permits from `acquire`, and None all.
+        """
         holdings = self._permits.copy()  # other threads may change the original
         permits = [permit for permit, holding in holdings.items() if is_block in (None, holding.is_block)]
         if not permits:

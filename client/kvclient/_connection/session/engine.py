@@ -1,13 +1,17 @@
 """The client side of the session protocol, as a state machine without I/O.
 
-Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
-arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session and
-sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been
-applied. Times, such as `now`, are in seconds on a monotonic clock.
+`Pipeline` performs the I/O. It reports stream events through the `on_*` methods, and collects messages and outcomes
+through the `take_*` methods. Times, such as `now`, are in seconds on a monotonic clock.
 
-At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
-`Unavailable` (see `InFlightWrites`). Before it replaces the session or switches servers, the engine pauses and drains
-the stream, so that the switch leaves no write in doubt.
+Submitted calls are queued until `take_batch` packs them into one message. The *send window* limits how many requests
+and bytes may be in flight. Responses may arrive in any order. After a stream is lost, outstanding calls are resent on
+the next stream. Writes keep their session and sequence number, so that the server can deduplicate them.
+
+A write is *in doubt* if an earlier attempt may have been applied. At its deadline, a write that is in flight or in
+doubt fails with `UnknownOutcome`. Any other write fails with `Unavailable` (see `InFlightWrites`).
+
+Before the engine replaces the session or switches servers, it *drains* the stream: it stops sending, and waits for the
+outstanding responses. That way, the switch leaves no write in doubt.
 """
 
 import enum
@@ -68,7 +72,7 @@ class SessionEngine:
 
     def __init__(self, *, endpoint: str, rng: Random, can_log_in: bool = False) -> None:
         self._can_log_in = can_log_in
-        self._needs_login = False
+        self._needs_login = False  # the token was rejected, so the stream is draining before a new login
         self.endpoint = endpoint
         # Limits the requests and bytes in flight on the stream.
         self._window = SendWindow()
@@ -80,6 +84,8 @@ class SessionEngine:
         self._resume_token = b""  # a secret from the server, which proves that the session is this client's
         self._reads = InFlightReads()
         self._earliest_deadline = math.inf  # lower bound on the deadlines of all calls
+
+        # Finished calls, until `take_results` and `take_errors` collect them.
         self._results: list[tuple[PendingCall, Any]] = []
         self._errors: list[tuple[PendingCall, KvError]] = []
 
@@ -210,8 +216,8 @@ class SessionEngine:
         """
         for call in list(self._unfinished_calls()):
             if not call.is_read:
-                kind = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
-                self._fail(call, failure.as_error(kind))
+                error_type = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
+                self._fail(call, failure.as_error(error_type))
         self._reset_session(failure.message)
 
     def pause(self, now: float) -> None:
@@ -390,6 +396,7 @@ class SessionEngine:
             self._schedule_session_replacement(now)
 
     def _schedule_session_replacement(self, now: float) -> None:
+        """Start draining the stream. `disconnect_reason` then asks for a new stream, which opens a new session."""
         self._writes.needs_new_session = True
         self._window.pause(now)
 
@@ -458,6 +465,7 @@ class SessionEngine:
         self._fail(call, pending.call_error(failure, maybe_applied=not call.is_read, is_read=call.is_read))
 
     def _on_rejection(self, call: PendingCall, rejection: Error, now: float) -> None:
+        """Handle an error response to one call: queue the call for a retry, or fail it."""
         failure = Failure(to_error_code(rejection.code), rejection.message, self.endpoint, reason=rejection.reason)
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)

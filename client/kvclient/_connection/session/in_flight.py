@@ -2,7 +2,9 @@
 
 For speed, `SessionEngine`, which builds the batches, updates the public counters of these classes directly.
 
-A call is *abandoned* if its caller has stopped waiting for it.
+A call is *abandoned* if its caller has stopped waiting for it. A write is *in doubt* if an earlier attempt may have
+been applied. A stream is *stalled* if the server stays silent for too long while requests are in flight. Before a
+stream is replaced, it is *drained*: the client pauses sending, and waits for the outstanding responses.
 """
 
 import math
@@ -48,7 +50,7 @@ class SendWindow:
     def __init__(self) -> None:
         self._stall_timeout_s = math.inf
         self._drain_timeout_s = DRAIN_TIMEOUT_S
-        self.drain_deadline = math.inf
+        self.drain_deadline = math.inf  # when a paused stream stops waiting for responses; inf while not paused
         self.is_open = False
         self.requests_max = 0
         self.bytes_max = 0
@@ -113,7 +115,7 @@ class SendWindow:
 
 
 class InFlightReads:
-    """Reads awaiting a response, including abandoned ones, by a unique sequence number (the protocol's read id)."""
+    """The reads that await a response, including abandoned reads. A read's sequence number is its `read_id`."""
 
     __slots__ = ("by_sequence", "next_sequence")
 
@@ -122,7 +124,7 @@ class InFlightReads:
         self.next_sequence = 1
 
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
-        """Remove completed gets from `window` and append those not abandoned to `results`."""
+        """Remove the answered gets from `window`. Append `(call, result)` to `results` unless a get was abandoned."""
         reads = self.by_sequence
         columns = (
             response.read_ids[:],
@@ -166,10 +168,12 @@ class InFlightWrites:
     A write gets its sequence number when first sent and keeps it for the whole session, so the server applies it at
     most once.
 
-    A write that is in flight, or in doubt because its stream was lost, may be applied at any moment. A rejection covers
-    only the attempt on the current stream, and with `outcome_unknown` even that attempt stays in doubt. A rejected
-    write that is not in doubt was never applied and may be retried even in a new session. An in-doubt write is retried
-    in its original session until a response reveals the outcome or the write's deadline passes.
+    Whether a write can be retried depends on its earlier attempts:
+
+    - A write that was in flight when its stream was lost is in doubt. So is a write that the server rejected with
+      `outcome_unknown`. Such a write may still be applied at any moment, even if a server refuses a later attempt. It
+      is retried in its original session, until a response reveals the outcome or its deadline passes.
+    - A rejected write that is not in doubt was never applied. It may be retried even in a new session.
 
     Attributes:
         session: The session id, or 0 until a server has opened one.
@@ -255,10 +259,10 @@ class BackoffQueue:
 
     def __init__(self, *, rng: Random) -> None:
         self._rng = rng
-        self._rounds = 0
+        self._rounds = 0  # the number of backoffs since the last `reset`
         self.calls: list[PendingCall] = []
-        self.retry_at = math.inf
-        self.no_leader_failover_at = math.inf
+        self.retry_at = math.inf  # when to resend `calls`; inf while there are none
+        self.no_leader_failover_at = math.inf  # when to try another server; inf until a call is rejected
 
     def add(self, call: PendingCall, now: float) -> None:
         """Queue a rejected call, starting the retry and failover timers if necessary."""

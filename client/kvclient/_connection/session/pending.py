@@ -1,6 +1,7 @@
 """A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
-The session stream is kvstore's streaming RPC for batched calls.
+The session stream is kvstore's streaming RPC for batched calls. The client creates a `PendingCall` for each request,
+and `SessionEngine` tracks it until it is answered. A write is *in doubt* if an earlier attempt may have been applied.
 
 *Plain* puts and gets, which have one key and no options, are the hot path. They are stored as bytes and encoded in flat
 lists, without a protobuf message per call. Every other request carries a `Call`: its protobuf message and the parser
@@ -31,8 +32,8 @@ PUT_BATCH_MAX: Final = 512  # the most puts that the server accepts in one entry
 class Kind(enum.Enum):
     """The type of request, which determines its encoding."""
 
-    PUT = "put"
-    GET = "get"
+    PUT = "put"  # a plain put
+    GET = "get"  # a plain get
     WRITE = "write"  # any other request that may write
     READ = "read"  # any read other than a plain get
 
@@ -122,7 +123,7 @@ class PendingCall:
 
     @classmethod
     def from_call(cls, call: Call[Any]) -> "PendingCall":
-        """Wrap a call whose type of request the stream carries."""
+        """Wrap a `Call`. Its request must have one of the types in `_FIELDS`."""
         kind = Kind.READ if call.is_read else Kind.WRITE
         return cls(kind, b"", b"", call, call.parse, size_bytes=call.request.ByteSize())
 
@@ -136,6 +137,7 @@ class PendingCall:
 
 
 def _copy_request(call: PendingCall, target: Entry | Read) -> None:
+    """Copy the call's request into the matching oneof field of `target`."""
     request = call.to_unary().request
     field_name = _FIELDS[type(request)]
     getattr(target, field_name).CopyFrom(request)
@@ -201,6 +203,7 @@ class BatchBuilder:
             gets.keys.extend(self._get_keys)
 
     def _flush_puts(self) -> None:
+        """Move the buffered puts into one entry of `message`."""
         if not self._put_keys:
             return
         entry = self.message.entries.add()
@@ -234,10 +237,10 @@ def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint
     timeout = Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
     if call.state is State.SENT or may_be_applied(call):
         return call_error(timeout, maybe_applied=not call.is_read, is_read=call.is_read)
-    unsent = timeout
+    default_failure = timeout
     if not call.is_read:
-        unsent = Failure(Code.UNAVAILABLE, "timed out before sending", endpoint, cause=Cause.CONNECT_TIMEOUT)
-    return call_error(call.failure or stream_failure or unsent, maybe_applied=False, is_read=call.is_read)
+        default_failure = Failure(Code.UNAVAILABLE, "timed out before sending", endpoint, cause=Cause.CONNECT_TIMEOUT)
+    return call_error(call.failure or stream_failure or default_failure, maybe_applied=False, is_read=call.is_read)
 
 
 def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -> KvError:

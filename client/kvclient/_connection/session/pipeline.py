@@ -6,8 +6,9 @@ no task or timer of their own: one timer tracks the earliest deadline.
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
 its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
 
-Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. A slow
-attempt therefore continues while the next endpoint is tried, and the first to succeed is used.
+Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. An
+attempt that has timed out (a *slow open*) therefore keeps running while the next endpoint is tried. The pipeline uses
+the first attempt that succeeds.
 """
 
 import asyncio
@@ -57,17 +58,20 @@ class Pipeline:
         self._engine = SessionEngine(
             endpoint=self._failover.endpoint, can_log_in=bool(context.credentials.user), rng=context.rng
         )
+
         self._stream: _SessionStream | None = None  # active, or still opening
-        self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
+        self._leader_stream: _SessionStream | None = None  # takes over once `_stream` has drained
         self._slow_opens: dict[str, _SessionStream] = {}  # earlier attempts to open a new session, by endpoint
-        self._reconnect: asyncio.TimerHandle | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = math.inf
-        self._closing_tasks: set[asyncio.Task[None]] = set()
+
+        self._reconnect: asyncio.TimerHandle | None = None  # set during the backoff after a stream has failed
+        self._timer: asyncio.TimerHandle | None = None  # fires at the engine's next deadline
+        self._timer_at = math.inf  # when `_timer` fires
+
+        self._closing_tasks: set[asyncio.Task[None]] = set()  # the tasks of stopped streams, which `close` awaits
         self._stalls = 0  # streams that timed out since a call last succeeded
         self._has_connected = False
         self._flush_scheduled = False
-        self.is_supported = True
+        self.is_supported = True  # becomes False if the server has no session API, as with etcd
         context.cluster.id_change_listeners.add(self._on_cluster_changed)
 
     @property
@@ -224,7 +228,8 @@ class Pipeline:
             stall_timeout_s=self._context.stall_timeout_after(self._stalls, endpoint),
         )
 
-    def _activate(self, stream: "_SessionStream", first: ServerBatch) -> None:
+    def _activate(self, stream: "_SessionStream", first_batch: ServerBatch) -> None:
+        """Make a newly opened stream the stream on which calls are sent."""
         self._drop_slow_opens()
         if self._reconnect is not None:  # a slow attempt has succeeded during the backoff
             self._reconnect.cancel()
@@ -233,12 +238,13 @@ class Pipeline:
         self._has_connected = True
         self._failover.on_connected(stream.endpoint)
         self._engine.on_opened(
-            first.opened, endpoint=stream.endpoint, stall_timeout_s=stream.stall_timeout_s, now=self.loop.time()
+            first_batch.opened, endpoint=stream.endpoint, stall_timeout_s=stream.stall_timeout_s, now=self.loop.time()
         )
-        if first.HasField("leader"):
-            self._follow_leader(first.leader)
+        if first_batch.HasField("leader"):
+            self._follow_leader(first_batch.leader)
 
     def _follow_leader(self, leader: Leader) -> None:
+        """Start opening a stream to the leader, if the leader is another node and has a usable address."""
         stream = self._stream
         if stream is None or self._leader_stream is not None:
             return
@@ -251,6 +257,7 @@ class Pipeline:
             self._leader_stream = self._open(target)
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
+        """Stay on the current stream, because the new `stream` has failed or has not reached the leader."""
         self._hints.mark_bad_leader_address(stream.endpoint, self.loop.time())
         self._leader_stream = None
         self._drop(stream)
@@ -271,15 +278,17 @@ class Pipeline:
             self._drop(stream)
 
     def _switch_to(self, stream: "_SessionStream") -> None:
-        old = self._stream
+        """Replace the current stream, which has drained, with the open `stream` to the leader."""
+        old_stream = self._stream
         self._leader_stream = None
-        assert old is not None, "no stream to switch from"
+        assert old_stream is not None, "no stream to switch from"
         assert stream.first_batch is not None, "the new stream is not open"
-        self._drop(old)
+        self._drop(old_stream)
         self._engine.on_stream_lost(failure=None, now=self.loop.time())
         self._activate(stream, stream.first_batch)
 
     def _fail_over(self, failure: Failure) -> None:
+        """Close the streams and move on to the next endpoint. If no other server could help, fail all calls."""
         self._drop_streams()
         self._engine.on_stream_lost(failure, self.loop.time())
         try:
@@ -346,12 +355,13 @@ class Pipeline:
                 call.future.set_exception(error)
 
     def _arm_timer(self) -> None:
-        at = self._engine.next_deadline()
-        if at < self._timer_at:
+        """Make sure that the timer fires no later than the engine's next deadline."""
+        deadline = self._engine.next_deadline()
+        if deadline < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_at = at
-            self._timer = self.loop.call_at(at, self._on_timer)
+            self._timer_at = deadline
+            self._timer = self.loop.call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -374,8 +384,8 @@ class _SessionStream:
     ) -> None:
         self.endpoint = endpoint
         self.stall_timeout_s = stall_timeout_s
-        self.has_timed_out = False  # before the session was open
-        self.first_batch: ServerBatch | None = None
+        self.has_timed_out = False  # whether opening the session took longer than `stall_timeout_s`
+        self.first_batch: ServerBatch | None = None  # the server's answer to `open_request`; None until it arrives
         self._pipeline = pipeline
         self._pool = pool
         self._rpc: Stream  # set once connected
@@ -383,7 +393,7 @@ class _SessionStream:
 
     @property
     def advanced_at(self) -> float:
-        """See `Stream.advanced_at`."""
+        """The loop time at which a message in transfer last made progress, or -inf. See `Stream.advanced_at`."""
         return -math.inf if self.first_batch is None else self._rpc.advanced_at
 
     def send(self, batch: ClientBatch) -> None:
@@ -428,6 +438,7 @@ class _SessionStream:
             self._pipeline.on_failure(self, self.report_to_pool(status))
 
     def _check_opened(self, is_new_session: bool) -> None:
+        """Handle the timeout for opening the session: fail the RPC, unless it is open or is kept as a slow open."""
         if self.first_batch is not None:
             return
         self.has_timed_out = True

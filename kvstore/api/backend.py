@@ -102,7 +102,7 @@ class Backend(StateBackend, Protocol):
 
     limits: NodeLimits
     store_maintainer: StoreMaintainer
-    """The store, for the few calls that delete rows or depend on its phase."""
+    """The store, for the few calls that delete rows or need to know whether a slot is partly applied."""
     has_caught_up: bool
     """Whether `wait_for_read_index` has succeeded since the node started."""
     cannot_apply: str
@@ -110,7 +110,7 @@ class Backend(StateBackend, Protocol):
     cannot_apply_listeners: Listeners
     """Notified when the node becomes unable to apply the log."""
     progress_listeners: Listeners
-    """Notified when this node leads and makes progress: it applies slots, or a peer is receiving its large message."""
+    """Notified when this node, as leader, applies slots or makes progress in sending a large message to a peer."""
 
     async def write(self, entry: Entry) -> Message:
         """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.
@@ -126,7 +126,10 @@ class Backend(StateBackend, Protocol):
         """Write several entries like `write`, but return rejections among the results instead of raising them."""
 
     def after_abandoned_writes(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the writes that were cancelled or detached so far have been applied or lost."""
+        """Call `callback` once all writes that have been abandoned so far are applied or lost.
+
+        A write is abandoned when its call is cancelled or its session is detached.
+        """
 
     async def wait_for_read_index(self) -> None:
         """Wait until `store` reflects all writes completed before this call, so that a read of it is linearizable."""
@@ -182,7 +185,7 @@ class Backend(StateBackend, Protocol):
         """Return the newest configuration that this node knows to be decided."""
 
     def cluster_version(self) -> int:
-        """Return the cluster version in effect. A command that needs a newer one must not be proposed."""
+        """Return the cluster version in effect. A command that needs a newer version must not be proposed."""
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader and wait until it is in effect or refused.
@@ -197,7 +200,7 @@ class Backend(StateBackend, Protocol):
         """Return the cluster's Unix time (see `kvstore.replica.requests.cluster_clock`)."""
 
     async def read_log(self, first_slot: int) -> LogReadResponse:
-        """Return a page of applied slots from `first_slot` on. Of the header, only the revision is set."""
+        """Return a page of applied slots from `first_slot` on. The response's header contains only the revision."""
 
     def snapshot(self) -> AsyncGenerator[bytes, None]:
         """Stream the state, with at least the slots applied so far, in chunks of at most 256 KiB."""

@@ -1,4 +1,7 @@
-"""The base class of the API services, with their deadlines and their detection of a missing leader.
+"""`Service`, the base class of the API services, and the two helpers that keep their calls from waiting for ever.
+
+`Deadlines` times calls out, and `NoLeaderMonitor` detects that the node has lost its leader. `Service` adds the steps
+that handlers share: authorizing, waiting for a read index, and filling in response headers.
 
 The *election grace period* is how long a node without a leader assumes that an ordinary election is under way.
 """
@@ -28,14 +31,14 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.store import Phase
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
-DEADLINE_CHECK_S: Final = 0.02
+DEADLINE_CHECK_S: Final = 0.02  # the shortest interval between two checks for expired calls
 NO_LEADER_DELAY_S: Final = 0.5
 """How long a node waits before it tells sessions that it has no leader. Also the interval of its progress reports."""
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish
-_GC_STEP_ROWS: Final = 1000
-_GC_RETRY_S: Final = 0.02
+_GC_STEP_ROWS: Final = 1000  # compacted rows that are deleted in one step
+_GC_RETRY_S: Final = 0.02  # the delay before trying again when deleting is blocked
 
 T = TypeVar("T")
 _Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]
@@ -58,12 +61,13 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._timeout_s = timeout_s
-        self._unchecked_s = timeout_s - _BUSY_GRACE_S  # from this age of a call, `is_busy` can extend its timeout
+        # The server's timeout needs no check until a call is this old. From then on, `is_busy` can extend the timeout.
+        self._unchecked_s = timeout_s - _BUSY_GRACE_S
         self._is_busy = is_busy
-        self._busy_until = 0.0
+        self._busy_until = 0.0  # the server's timeout is suspended until this loop time
         self._running: dict[object, _Wait] = {}  # by `_Deadline` or future
         self._timer: asyncio.TimerHandle | None = None
-        self._check_at = math.inf
+        self._check_at = math.inf  # when `_timer` fires; inf if there is no timer
 
     async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
         """Return the result of `awaitable`, or raise `TimedOut` at the call's deadline."""
@@ -107,6 +111,7 @@ class Deadlines:
         self._running.pop(key, None)
 
     def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Cancel the waits whose deadline has passed, and set the timer for the remaining waits."""
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
@@ -138,7 +143,7 @@ class _Deadline:
         self._cancellations_at_entry = self.task.cancelling()
         self._started_at = time.perf_counter()
 
-    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_error: object) -> None:
         self.context.consensus_s += time.perf_counter() - self._started_at
         if self in self._running:  # the deadline has not expired
             del self._running[self]
@@ -146,7 +151,7 @@ class _Deadline:
         # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
         cancellations = self.task.uncancel()
         is_cancelled_from_outside = cancellations > self._cancellations_at_entry
-        if kind is asyncio.CancelledError and not is_cancelled_from_outside:
+        if error_type is asyncio.CancelledError and not is_cancelled_from_outside:
             raise TimedOut from None
 
 
@@ -261,7 +266,7 @@ class Service:
         """Wait for a leader during the election grace period, leaving the client half its time to try another node.
 
         Raises:
-            NoLeader: If there is still none.
+            NoLeader: If there is still no leader.
         """
         wait_s = min(self._backend.status().election_grace_s, context.timeout_s / 2)
         if context.fails_fast or wait_s <= 0:  # a client can ask not to wait, with "kvstore-fail-fast" metadata
@@ -283,7 +288,7 @@ class Service:
             stop_watching()
 
     async def authorize(self, request: Message, context: Context) -> None:
-        """Check the caller's permissions for the keys and leases of a request (Permission first).
+        """Check the caller's permissions for the keys and leases of a request.
 
         Call this before anything that depends on stored data or that others could notice. Only validation, which looks
         at nothing but the request, may come earlier.
@@ -318,7 +323,7 @@ class Service:
             try:
                 await self._catch_up(context)
             except BaseException:
-                context.audit_denial(denial)  # or a client could avoid the record by hanging up
+                context.audit_denial(denial)  # otherwise a client could avoid the audit record by hanging up
                 raise
 
     async def _catch_up(self, context: Context) -> None:
@@ -343,7 +348,7 @@ class Service:
         return self._backend.has_caught_up or context.principal == INTERNAL_PRINCIPAL
 
     async def wait_for_read_index(self, context: Context) -> None:
-        """Wait until a local read is linearizable, and authorize the call against that state (Default deny).
+        """Wait until a local read is linearizable, and authorize the call again, against the state that it will read.
 
         The check at the call's arrival is not enough: it saw a state that may lack an acknowledged revocation.
 

@@ -13,6 +13,7 @@ from kvstore.callers import CallerUsage, Scheduler
 
 TOP_CALLERS: Final = 10
 
+# Each row has the metric's type, its name, the field of `CallerUsage` that it reports, and its description.
 _METRICS: Final = (
     (CounterMetricFamily, "kvstore_caller_time_seconds", "used_s", "Event loop time used by a caller."),
     (CounterMetricFamily, "kvstore_caller_wait_seconds", "waited_s", "Time that a caller has waited for its turn."),
@@ -23,7 +24,7 @@ _METRICS: Final = (
 
 
 async def list_callers(_request: CallerListRequest, context: Context) -> CallerListResponse:
-    """List this node's callers. It needs no leader, so that it works on a node that is in trouble."""
+    """List this node's callers. The call needs no leader, so it also works on a node that is in trouble."""
     scheduler = context.account.scheduler
     callers = [usage._asdict() for usage in scheduler.callers()]
     return CallerListResponse(callers=callers, memory_max_bytes=scheduler.memory_max)
@@ -38,7 +39,7 @@ class CallerMetrics(Collector):
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._previous: dict[tuple[str, str], CallerUsage] = {}
+        self._previous: dict[tuple[str, str], CallerUsage] = {}  # the usage at the previous scrape, by (name, kind)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
@@ -48,6 +49,8 @@ class CallerMetrics(Collector):
         self._previous = current
 
         def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:
+            """Return the heaviest callers. A running total is ranked by its increase since the last scrape."""
+
             def rank(labels: tuple[str, str]) -> tuple[float, float]:
                 value = getattr(current[labels], field)
                 at_previous_scrape = getattr(previous.get(labels), field, 0) if is_total else 0

@@ -1,6 +1,9 @@
-"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result.
+"""Turns the replica's passive interface into coroutines that the API handlers can await.
 
-The server and the simulator both run this module, so it reads no clock and uses only the running event loop.
+`ClientRequests` passes each request to the replica, wakes the node loop, and waits on a future. The node loop later
+completes that future through `_deliver_to_clients`.
+
+Both the server and the simulator run this module, so it reads no clock and uses only the running event loop.
 """
 
 import asyncio
@@ -40,10 +43,10 @@ T = TypeVar("T")
 
 
 class _PendingRequests(dict[Hashable, "asyncio.Future[T]"]):
-    """Futures by request. A result that has no waiter is dropped."""
+    """The futures of waiting calls, by request id or by `Write`. A result that has no waiter is dropped."""
 
     async def wait(self, request_id: int, *, cancel: Callable[[int], object] = lambda _request_id: None) -> T:
-        """Wait for a result, and call `cancel` with the id if the wait ends without one."""
+        """Wait for the result of a request. If the wait fails or is cancelled, call `cancel` with the request's id."""
         self[request_id] = asyncio.get_running_loop().create_future()
         try:
             return await self[request_id]
@@ -77,14 +80,17 @@ class ClientRequests:
         self.has_caught_up = False
         self.cannot_apply = ""
         self.cannot_apply_listeners = Listeners()
+
         self.has_work = False  # whether input has arrived since the node loop last cleared this
         self._wakeup: asyncio.Future[None] | None = None  # the future on which an idle node loop sleeps
+
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._renewals: _PendingRequests[Mapping[int, int]] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
+
         self._request_count = 0  # only grows; the node loop uses it to see whether requests are still arriving
         self._may_have_write_capacity = asyncio.Event()  # makes `submit_writes` try again
 
@@ -142,7 +148,7 @@ class ClientRequests:
         return await self._session_opens.wait(request_id)
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
-        """Deliver the session's results to `callback`, replacing any earlier one."""
+        """Deliver the session's results to `callback`, replacing any earlier callback."""
         self._session_callbacks[session] = callback
         self.replica.writes.attach(session)
 
@@ -187,7 +193,7 @@ class ClientRequests:
     def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
         """Renew leases. The result is described at `Backend.keep_alive`.
 
-        A node with many clients mostly serves renewals. This method returns a future, so that they need no task.
+        A node with many clients mostly serves renewals. This method returns a future, so that a renewal needs no task.
 
         Raises:
             TooManyRequests: If the node is overloaded.
@@ -218,7 +224,10 @@ class ClientRequests:
         return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
 
     def _follow_health(self) -> None:
-        """Fail waiting reads and streams if the node cannot apply. Writes keep waiting, as they may be decided."""
+        """Update `cannot_apply`. If the node has just become unable to apply, fail the waiting reads and streams.
+
+        Writes keep waiting, because they may still be decided.
+        """
         health = self.replica.health.status
         could_apply = not self.cannot_apply
         self.cannot_apply = "" if health.serves is Serves.EVERYTHING else health.reason
@@ -236,15 +245,18 @@ class ClientRequests:
         return request_id
 
     def _wake_loop(self, requests: int = 0) -> None:
+        """Tell the node loop that it has work, including `requests` new client requests."""
         self._request_count += requests
         self.has_work = True
         if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 
     def _deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
+        """Pass each of the replica's responses to the call or session that waits for it."""
         for response in responses:
             match response:
-                case WriteApplied():  # the usual two responses; capturing fields in the pattern is slower
+                # The two most frequent responses capture no fields in their patterns, because capturing is slower.
+                case WriteApplied():
                     result = response.result
                     if type(result) is Rejection and result.outcome_unknown:  # etcd's clients know only etcd's errors
                         self.failed_writes += 1

@@ -1,4 +1,7 @@
-"""etcd's Cluster service. Members come from the Paxos configuration; each publishes its own name and client URLs.
+"""etcd's Cluster service, which lists, adds, removes, updates and promotes members.
+
+The members come from the Paxos configuration. Names and client URLs come from the state, to which each member
+*publishes* its own.
 
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
 etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
@@ -48,10 +51,10 @@ from kvstore.replica.membership.changes import (
 )
 from kvstore.system.release import RELEASE
 
-_DETAILS_TIMEOUT_S: Final = 2.0
-_CATCH_UP_TIMEOUT_S: Final = 1.0
+_DETAILS_TIMEOUT_S: Final = 2.0  # how long a member list waits for the leader to report reachability and lag
+_CATCH_UP_TIMEOUT_S: Final = 1.0  # how long a member list waits to catch up when a member's name is missing
 _PEER_URL: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
-_WILDCARD_PREFIXES: Final = ("0.0.0.0:", "[::]:")
+_WILDCARD_PREFIXES: Final = ("0.0.0.0:", "[::]:")  # addresses that a node can listen on, but a peer cannot dial
 
 _INVALID_URLS: Final = (Code.INVALID_ARGUMENT, "given member URLs are invalid")
 _ETCD_ERRORS: Final = {
@@ -80,7 +83,7 @@ class ClusterService(Service):
         self._scheme = peer_scheme
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
-        """List members by id. A member has no name until it publishes one, and etcdctl shows it as unstarted."""
+        """List the members in order of id. Until a member publishes its name, etcdctl shows it as unstarted."""
         if request.linearizable:
             await self.wait_for_read_index(context)
         elif self._may_lack_names():
@@ -97,7 +100,7 @@ class ClusterService(Service):
         return MemberListResponse(header=self._header(), members=members)
 
     async def member_add(self, request: MemberAddRequest, context: Context) -> MemberAddResponse:
-        """Add a member, whose node is started afterwards.
+        """Add a member to the configuration. The operator starts the member's node afterwards.
 
         Raises:
             ApiError: If the request is invalid, or the change is refused or times out.
@@ -130,11 +133,14 @@ class ClusterService(Service):
         return self._fill_header(MemberPromoteResponse(members=members))
 
     async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
-        """Raise the cluster version to the newest that any member supports. A refusal names the older members."""
-        listed = await self._carry_out(ListMembers(), context)
-        newest = max(progress.version for progress in listed.progress)
-        raised = await self._carry_out(RaiseVersion(newest), context)
-        return UpgradeFinalizeResponse(cluster_version=raised.configuration.version)
+        """Raise the cluster version to the newest that any member supports.
+
+        If some members do not support that version, the change is refused with an error that names them.
+        """
+        listing = await self._carry_out(ListMembers(), context)
+        newest_version = max(progress.version for progress in listing.progress)
+        outcome = await self._carry_out(RaiseVersion(newest_version), context)
+        return UpgradeFinalizeResponse(cluster_version=outcome.configuration.version)
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
@@ -142,6 +148,7 @@ class ClusterService(Service):
         return self._members(outcome.configuration)
 
     async def _carry_out(self, change: Change, context: Context) -> ChangeOutcome:
+        """Have the leader make a change and return its outcome, or raise `ApiError` if the leader refuses."""
         # A write is authorized again when it is applied. A membership change is authorized only here, so this node's
         # users and roles must be up to date.
         await self.wait_for_read_index(context)
@@ -156,8 +163,8 @@ class ClusterService(Service):
     def _may_lack_names(self) -> bool:
         """Return whether a started member has no name here, and there is a leader to catch up with."""
         configuration = self._backend.configuration()
-        started = set(map(node_id_of, configuration.storage_ids))
-        has_unnamed = any(member.ID in started and not member.name for member in self._members(configuration))
+        started_ids = set(map(node_id_of, configuration.storage_ids))
+        has_unnamed = any(member.ID in started_ids and not member.name for member in self._members(configuration))
         return has_unnamed and self._backend.status().leader is not None
 
     async def _detailed_members(self, context: Context) -> list[Member]:
@@ -183,6 +190,7 @@ class ClusterService(Service):
         return list(members.values())
 
     def _members(self, configuration: ClusterConfiguration, *, with_roles: bool = False) -> list[Member]:
+        """Return the members as etcd's messages, in order of id. `with_roles` adds kvstore's `details` field."""
         published = {member.node_id: member for member in self._backend.store.members.all()}
         members = []
         status = self._backend.status()
@@ -197,7 +205,7 @@ class ClusterService(Service):
             address = configuration.addresses[acceptor_id]
             if not address.startswith(_WILDCARD_PREFIXES):
                 member.peerURLs.append(f"{self._scheme}://{address}")
-            if member.details.is_connected:  # any other member may have been upgraded since it was last seen
+            if member.details.is_connected:  # a disconnected member may have been upgraded since it was last seen
                 is_this_node = acceptor_id not in status.peer_releases
                 member.details.release = RELEASE if is_this_node else status.peer_releases[acceptor_id]
 

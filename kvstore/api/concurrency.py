@@ -4,12 +4,16 @@ Both use a wait queue: the keys `<name>/<lease id in hex>`, ordered by create re
 or leads the election. Each waiter watches the next older key, so a deletion wakes only one client. etcd's client-side
 `concurrency` package uses the same keys, so both kinds of client can share a queue.
 
-A waiter succeeds only after a linearizable read has found its key and no older one. Its lease can still expire right
+A waiter succeeds only after a linearizable read has found its key and no older key. Its lease can still expire right
 afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and
 the response's `header.revision` both increase from one holder to the next; either can serve as the token.
 
-Cleanup after a failed call uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost
-access.
+A call that fails or is cancelled must not leave its key in the queue, so a background task, the *cleanup*, deletes the
+key. The cleanup uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost access.
+
+Calls with the same name and lease, such as a call and its retry, share one key. A call is the key's *sole user* if all
+earlier calls that wrote the key are known to have failed. Only then can its cleanup be sure that no earlier call holds
+the lock.
 """
 
 import asyncio
@@ -69,8 +73,9 @@ CLEANUP_BYTES_MAX: Final = 16 << 20
 """The memory limit for cleaning up after one caller's failed calls. At the limit, that caller's new calls wait."""
 _CLEANUP_BYTES: Final = 16 << 10  # memory of one cleanup: its task, its write, and the failed call's error
 _NAME_COPIES: Final = 12  # how often a queue's name occurs in one waiter's requests and responses
-_VALUE_COPIES: Final = 4
-_IMPLICIT_LEASE_TTL_S: Final = 60
+_VALUE_COPIES: Final = 4  # how often a candidate's value occurs in them
+
+_IMPLICIT_LEASE_TTL_S: Final = 60  # for the lease that the node grants when a request names no lease
 _LEASE_RENEWAL_INTERVAL_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
 
@@ -85,8 +90,8 @@ async def _watch_events(
             yield WatchRequest(create_request=create)
 
     async with aclosing(watches.watch(requests(), context)) as responses:
-        async for ready in responses:
-            for encoded in ready:
+        async for encoded_responses in responses:
+            for encoded in encoded_responses:
                 with closing(Reservation(context.account, len(encoded))):  # for the parsed copy
                     response = WatchResponse.FromString(encoded)
                     if response.canceled:
@@ -94,7 +99,7 @@ async def _watch_events(
                     if response.events:
                         yield response
                 del encoded, response  # an idle stream must not keep memory that is no longer charged
-            del ready
+            del encoded_responses
 
 
 class KeyDeleted(ApiError):
@@ -135,7 +140,7 @@ class WaitQueues(Service):
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the entries whose sole user is deleting them."""
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
-        """The principal (user identity) and key of each waiting call, by the timeout that can interrupt it."""
+        """The principal and key of each waiting call, by the `asyncio.Timeout` through which it can be woken."""
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
         backend.add_apply_listener(self._interrupt_unauthorized)
 
@@ -162,7 +167,7 @@ class WaitQueues(Service):
 
         account = context.account
         held_bytes = _NAME_COPIES * len(name) + _VALUE_COPIES * len(value)
-        while self._cleanup_bytes[account.caller] >= CLEANUP_BYTES_MAX:  # noqa: ASYNC110 - rare, and no event
+        while self._cleanup_bytes[account.caller] >= CLEANUP_BYTES_MAX:  # noqa: ASYNC110 - rare, so polling will do
             await asyncio.sleep(_DEQUEUE_RETRY_S)
         if held_bytes > SMALL_COMMAND_BYTES:
             await account.wait_until(account.can_build_large_response)
@@ -175,7 +180,7 @@ class WaitQueues(Service):
     async def _wait_with_implicit_lease(
         self, name: bytes, grant: LeaseGrantRequest, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
-        """Wait with a new lease. This node renews it during the wait, and a last time at the end."""
+        """Wait with a new lease, which this node renews during the wait and once more when the wait succeeds."""
         granted = await self._leases.grant(grant, context)
         lease = granted.ID
         renewer = asyncio.create_task(self._keep_alive(lease))
@@ -202,6 +207,7 @@ class WaitQueues(Service):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
+        """Enqueue a key with an existing lease and wait until no older key is left. On failure, start a cleanup."""
         entry = await self._with_deadline(self._enqueue_or_undo(name, lease, value, context), context)
         try:
             while True:
@@ -212,14 +218,16 @@ class WaitQueues(Service):
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
         except BaseException:
             dequeue = self._clean_up(self._dequeue(entry, context.account), context.account, _NAME_COPIES * len(name))
-            if not self._backend.cannot_apply:  # such a node passes the deletion on, but does not see its result
+            # A node that cannot apply forwards the deletion, but would wait in vain for its result.
+            if not self._backend.cannot_apply:
                 with suppress(ApiError):
                     await self._with_deadline(asyncio.shield(dequeue), Context())
             raise
 
     async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         """Put the waiter's key, and arrange for its deletion if the call ends before the put has been answered."""
-        # The put waits for the write window in this task, so only a put in the window can outlive its call.
+        # Wait for the write window before spawning the put's task. Then only a put that has a place in the window can
+        # outlive its call.
         put = _queue_put(name, lease, value)
         account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
@@ -253,22 +261,22 @@ class WaitQueues(Service):
         query.limit = 1
         query.keys_only = True
         result = await self._kv.txn(TxnRequest(success=[_range(RangeRequest(key=entry.key)), _range(query)]), context)
-        own, older = (response.response_range.kvs for response in result.responses)
-        if not own or own[0].create_revision != entry.rev:
+        own_kvs, older = (response.response_range.kvs for response in result.responses)
+        if not own_kvs or own_kvs[0].create_revision != entry.rev:
             raise KeyDeleted(entry.key)
         predecessor = older[0].key if older else None
         return result.header, predecessor
 
-    async def _wait_for_delete(self, predecessor: bytes, own: bytes, *, after: int, context: Context) -> None:
+    async def _wait_for_delete(self, predecessor: bytes, own_key: bytes, *, after: int, context: Context) -> None:
         """Wait until either key is deleted, a compaction cancels the watches, or the caller loses a permission."""
         creates = [
             WatchCreateRequest(key=key, start_revision=after + 1, filters=[WatchCreateRequest.NOPUT])
-            for key in (predecessor, own)
+            for key in (predecessor, own_key)
         ]
         deletions = _watch_events(self._watches, creates, context)
         with suppress(TimeoutError):
             async with aclosing(deletions), asyncio.timeout(None) as interrupt:
-                self._blocked[interrupt] = context.principal, own
+                self._blocked[interrupt] = context.principal, own_key
                 try:
                     await anext(deletions, None)
                 finally:
@@ -292,12 +300,12 @@ class WaitQueues(Service):
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
         memory = Reservation(account, _CLEANUP_BYTES + size)
-        counted = Counter({account.caller: _CLEANUP_BYTES + size})
-        self._cleanup_bytes.update(counted)
+        charge = Counter({account.caller: _CLEANUP_BYTES + size})
+        self._cleanup_bytes.update(charge)
 
         def forget(_task: object) -> None:
             self._cleanups.discard(task)
-            self._cleanup_bytes -= counted
+            self._cleanup_bytes -= charge
             memory.close()
 
         task.add_done_callback(forget)
@@ -306,8 +314,8 @@ class WaitQueues(Service):
     async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry], account: Account) -> None:
         """Delete the key of an abandoned call if that call created it, or took it over from another abandoned call.
 
-        In any other case the key stays: a retry with the same lease may have written it before this call's put was
-        applied, and may now be holding the lock.
+        In any other case the key stays. A retry with the same lease may have written the key before this call's put was
+        applied, and that retry may now be holding the lock.
         """
         try:
             entry = await enqueue
@@ -323,7 +331,7 @@ class WaitQueues(Service):
         return entry.version == 1 or previous in self._pending_deletes
 
     async def _dequeue(self, entry: _QueueEntry, account: Account) -> None:
-        """Delete the entry's key, unless a later call has overwritten it or an earlier one may hold the lock."""
+        """Delete the entry's key, unless a later call has overwritten it or an earlier call may hold the lock."""
         pending_delete = (entry.leader_key.key, entry.leader_key.rev, entry.version)
         is_sole_user = self._is_sole_user(entry)
         if is_sole_user:
@@ -351,7 +359,10 @@ class WaitQueues(Service):
 
 
 def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
-    """Return a transaction that deletes a waiter's key, provided that no later call has overwritten the key."""
+    """Return a transaction that deletes a waiter's key, provided that no later call has overwritten the key.
+
+    With `unless_oldest`, the key also stays if it is at the head of its queue, and so holds the lock.
+    """
     key = entry.leader_key.key
     queue = _queue_range(entry.leader_key.name)
     delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
@@ -409,7 +420,7 @@ class ElectionService:
         return ProclaimResponse(header=response.header)
 
     async def resign(self, request: ResignRequest, context: Context) -> ResignResponse:
-        """Give up leadership. Succeeds even if it was already lost."""
+        """Give up leadership. The call also succeeds if the leadership was already lost."""
         delete = DeleteRangeRequest(key=request.leader.key)
         response = await self._txn_if_leader(request.leader, RequestOp(request_delete_range=delete), context)
         return ResignResponse(header=response.header)
@@ -432,7 +443,7 @@ class ElectionService:
                         del proclamation  # an idle stream must not keep memory that is no longer charged
 
     async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
-        """Yield the leader and each change of it, until the watch is canceled.
+        """Yield the current leader, and then each change of leader or value, until the watch is canceled.
 
         Between changes, this keeps only the leader's key, because values may be large and observers many.
         """
@@ -477,7 +488,7 @@ class ElectionService:
         return successor
 
     async def _find_leader(self, queue: RangeRequest, context: Context) -> LeaderResponse:
-        """Read the oldest key of a queue. If there is none, the response has only a header."""
+        """Read the oldest key of a queue. If the queue is empty, the response has only a header."""
         query = RangeRequest(sort_order=RangeRequest.ASCEND, sort_target=RangeRequest.CREATE, limit=1)
         query.MergeFrom(queue)
         response = await self._kv.range(query, context)

@@ -24,7 +24,7 @@ class TimedOut(ApiError):
 
 
 class NoLeader(ApiError):
-    """The node knows no leader, and the call requires one. Clients rely on the refused write having no effect.
+    """The call requires a leader, and the node knows of none. Clients rely on the refused write having no effect.
 
     A call requires a leader if it has `hasleader` metadata, or if it is kvclient's session stream.
     """

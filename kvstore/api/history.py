@@ -1,4 +1,11 @@
-"""The History service: the time and author of a change (its *stamp*), and the space that keys and history take."""
+"""The History service, which is kvstore's own addition to etcd's API.
+
+It answers three questions: when and by whom a key was changed (the change's *stamp*), which revision was current at a
+given time, and how much space the keys under a prefix and their history take.
+
+The private methods are generators that yield the cost of each step in work units. `ReadPacer` runs them in slices, so
+that a long answer does not hold up other requests.
+"""
 
 from typing import Final
 
@@ -18,7 +25,7 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
-_CHANGES_MAX: Final = 1000
+_CHANGES_MAX: Final = 1000  # in one StampList request
 
 
 class HistoryService(Service):
@@ -44,7 +51,11 @@ class HistoryService(Service):
         return response
 
     async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
-        """Return the revision that was current at a time, and the period that the retained history covers."""
+        """Return the revision that was current at a time, and the period that the retained history covers.
+
+        `request.time_ms` is a Unix time or, with `is_relative`, an offset from now. For a time in the future, the
+        response has no revision.
+        """
         await self.wait_for_read_index(context)
         store = self._backend.store
         now_ms = self._backend.time_ms()
@@ -66,9 +77,9 @@ class HistoryService(Service):
         return await self.pacer.run(lambda: self._measure_usage(request.prefix), context.account)
 
     def _measure_usage(self, prefix: bytes) -> Resumable[UsageResponse]:
-        found = yield from self._backend.store.usage_in_steps(prefix)
+        usages = yield from self._backend.store.usage_in_steps(prefix)
         response = UsageResponse(header=self._header())
-        for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=_total_bytes, reverse=True):
+        for name, (keys, live_bytes, history_bytes) in sorted(usages.items(), key=_total_bytes, reverse=True):
             response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)
         return response
 

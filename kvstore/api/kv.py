@@ -1,4 +1,8 @@
-"""etcd's KV service. `kvstore.api.pipeline` checks and executes its reads and writes."""
+"""etcd's KV service. `kvstore.api.pipeline` checks and executes its reads and writes.
+
+`range_group` and `put_group` serve a whole group of unary calls at once. They merge the simplest and most frequent
+requests, gets of one key and plain puts, so that the pipeline handles many of them as one.
+"""
 
 from collections.abc import AsyncIterator, Sequence
 from functools import lru_cache, partial
@@ -26,8 +30,8 @@ from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.put_batch import merge_puts
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
-_FIELD_PREFIX_BYTES: Final = 2  # the tag and the length of a short field
-_COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
+_FIELD_PREFIX_BYTES: Final = 2  # protobuf puts a tag byte and a length byte before a value of under 128 bytes
+_COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()  # the end of the response to a get that finds its key
 
 
 class KvService(Pipeline):
@@ -46,13 +50,18 @@ class KvService(Pipeline):
         return cast("RangeResponse | list[bytes]", await self._call(self.read, request, context))
 
     async def range_group(self, requests: Sequence[Request[RangeRequest]], context: Context) -> None:
-        """Answer ranges. A range that sets only a key, and perhaps a limit as Kubernetes does, is read as a get."""
+        """Answer a group of range requests.
+
+        A request is *plain* if it sets only a key, and perhaps a limit, as Kubernetes does. Plain requests are read
+        together as `Gets`, which is cheaper.
+        """
         gets = []
         others = []
         for request in requests:
             message = request.message
             key = message.key
-            is_plain = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)  # a shortcut: listing the fields is slower
+            # If the key accounts for the whole message, no other field is set. Listing the fields is slower.
+            is_plain = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)
             if not is_plain:
                 plain_field_count = 2 if message.limit else 1
                 is_plain = len(message.ListFields()) == plain_field_count
@@ -102,7 +111,7 @@ class KvService(Pipeline):
                 break
             request.limit = max(0, request.limit - page.count)
             response = RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
-            del page  # only the response is counted while it waits for the client
+            del page  # only the response's memory is charged while the stream waits for the client
             yield response
             del response
             page = await read_page()
@@ -115,7 +124,7 @@ class KvService(Pipeline):
         yield response
 
     async def put_group(self, requests: Sequence[Request[PutRequest]], context: Context) -> None:
-        """Answer puts. They share one entry of the log, unless one of them needs its key's previous state."""
+        """Answer a group of puts. They share one log entry, unless any put needs its key's previous state."""
         entry = merge_puts([request.message for request in requests])
         if entry is None:
             await self.write(requests, context)
@@ -161,6 +170,7 @@ class _MergedPuts(Request[PutBatch]):
 
 @lru_cache(maxsize=1)
 def _encode_empty_range(fields: HeaderFields, revision: int) -> bytes:
+    """Return the encoding of a `RangeResponse` that has only a header."""
     response = RangeResponse()
     header = response.header
     header.cluster_id, header.member_id, header.raft_term = fields
@@ -169,7 +179,11 @@ def _encode_empty_range(fields: HeaderFields, revision: int) -> bytes:
 
 
 class _MergedGets(Gets):
-    """Ranges of single keys, whose responses are joined from parts that are already encoded."""
+    """The plain range requests of a group, which go through the pipeline as one `Gets`.
+
+    Concatenating protobuf encodings merges their fields. So each response is joined from three parts that are already
+    encoded: the header, the key-value record and the count.
+    """
 
     as_records = True
 
@@ -179,10 +193,10 @@ class _MergedGets(Gets):
         self._backend = backend
 
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
-        empty = _encode_empty_range(self._backend.header_fields(), self._backend.store.revision)
+        header = _encode_empty_range(self._backend.header_fields(), self._backend.store.revision)
         for get, value in zip(self._gets, values, strict=False):
             record = value[0]
-            get.answer(b"".join((empty, record, _COUNT_OF_ONE)) if record else empty)
+            get.answer(b"".join((header, record, _COUNT_OF_ONE)) if record else header)
         del self.keys[: len(values)]
         del self._gets[: len(values)]
 

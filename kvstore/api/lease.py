@@ -37,7 +37,7 @@ PENDING_RENEWALS_MAX: Final = 4096
 """A stream is not read while this many of its requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
-_LOOP_STREAK_MIN: Final = 2  # a single renewal may come right after an answer by chance
+_LOOP_STREAK_MIN: Final = 2  # see `_RenewalLoopDetector`; a single renewal may come right after an answer by chance
 
 _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
 """A call of `Backend.keep_alive` in progress. Its result is the TTL in seconds by lease id."""
@@ -88,6 +88,7 @@ class LeaseService(Pipeline):
     async def _read_renewals(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], stream: "_RenewalStream", context: Context
     ) -> None:
+        """Authorize each of the client's requests and add it to `stream`, until the client closes its side."""
         async for request in requests:
             lease_id = request.ID
             del request  # unknown fields can make a request large, so do not keep it while waiting
@@ -97,7 +98,10 @@ class LeaseService(Pipeline):
     async def _authorize_leases(
         self, lease_ids: Callable[[], Iterable[int]], context: Context, *, read: bool = False
     ) -> None:
-        """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
+        """Deny access unless the caller may write all keys of the leases, or read them if `read` is set.
+
+        `lease_ids` is a function because a failed check is repeated after the node has caught up with the leader.
+        """
 
         def check() -> Resumable[None]:
             if self._backend.store.auth.permissions(context.principal).is_root:
@@ -120,6 +124,7 @@ class LeaseService(Pipeline):
         return self._fill_header(response)
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
+        """Build the response of `time_to_live`, checking permissions against the same state that is read."""
         store = self._backend.store
         permissions = store.auth.permissions(context.principal)
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
@@ -174,8 +179,8 @@ class _RenewalLoopDetector:
     """
 
     def __init__(self) -> None:
-        self._unanswered = 0
-        self._answered_at = -math.inf
+        self._unanswered = 0  # calls of `Backend.keep_alive` in progress
+        self._answered_at = -math.inf  # the loop time at which the latest call ended
         self._streak = 0  # how many renewals in a row came right after all earlier renewals were answered
 
     @property
@@ -218,10 +223,10 @@ class _RenewalStream:
         self._ttls_s: dict[int, int] = {}  # the results of finished renewals, by number
         self._overtake_at = math.inf  # the loop time at which finished renewals stop waiting for earlier renewals
 
-        self._changed = asyncio.Event()
-        self._has_space = asyncio.Event()
-        self._is_reading = True
-        self._error: BaseException | None = None
+        self._changed = asyncio.Event()  # wakes `wait`
+        self._has_space = asyncio.Event()  # wakes `add`
+        self._is_reading = True  # whether more requests may arrive
+        self._error: BaseException | None = None  # for `wait` to raise
 
     @property
     def is_finished(self) -> bool:
@@ -237,6 +242,7 @@ class _RenewalStream:
             await self._has_space.wait()
 
     def on_reader_done(self, reader: asyncio.Task[None]) -> None:
+        """Note that the task that reads requests has ended. If that task failed, fail the stream too."""
         error = None if reader.cancelled() else reader.exception()
         if error is not None and self._is_reading:
             self._fail(error)
@@ -244,7 +250,7 @@ class _RenewalStream:
         self._changed.set()
 
     async def wait(self) -> None:
-        """Wait until there may be answers, or raise the error of reading or renewing."""
+        """Wait until `take_answers` may have something to return. If reading or renewing failed, raise its error."""
         if self._error is not None:
             raise self._error
         if self._overtake_at < math.inf:
@@ -280,11 +286,13 @@ class _RenewalStream:
         self._error = None  # its traceback refers to this object
 
     def _start_soon(self, number: int) -> None:
+        """Start a renewal in the next event loop pass, together with the renewals that arrive until then."""
         if not self._unstarted:
             self._loop.call_soon(self._start)
         self._unstarted.append(number)
 
     def _start(self) -> None:
+        """Send all unstarted renewals to the backend in one call."""
         numbers, self._unstarted = self._unstarted, []
         if not numbers:  # the stream has been closed
             return
@@ -303,6 +311,7 @@ class _RenewalStream:
         renewing.add_done_callback(self._on_ended)
 
     def _on_ended(self, renewing: _Renewing) -> None:
+        """Record the results of a call to the backend, or fail the stream if the call failed or timed out."""
         self._detector.on_ended(self._loop.time())
         error = TimedOut() if renewing.cancelled() else renewing.exception()
         numbers = self._started.pop(renewing, None)

@@ -1,4 +1,8 @@
-"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer."""
+"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer.
+
+Most of these calls concern the node that receives them, not the whole cluster. The module also serves kvstore's own
+`LogRead` call, through which the archiver copies the log.
+"""
 
 import asyncio
 import re
@@ -43,13 +47,13 @@ from kvstore.state.store import Phase
 from kvstore.system.release import RELEASE
 
 ETCD_API_VERSION = "3.6.0"
-"""The etcd API version reported to clients, which parse and compare it. Not the version of this software."""
+"""The etcd API version reported to clients, which parse and compare it. The version of kvstore is `RELEASE`."""
 _BACKUP_BYTES = 12 << 20  # approximate memory of a download: two frames, their rows, and a database connection
 _LOG_PAGE_BYTES = 2 << 20  # approximate memory of a page of the log, as read and as a response
 
 
 class BackupTrailer:
-    """Computes the end of a backup. etcd's clients expect a multiple of 512 bytes, followed by their SHA-256."""
+    """Computes the end of a backup. etcd's clients expect data padded to a multiple of 512 bytes, then its SHA-256."""
 
     def __init__(self) -> None:
         self._digest = sha256()
@@ -72,7 +76,7 @@ class MaintenanceService(Pipeline):
 
     @cached_property
     def _hashing(self) -> asyncio.Lock:
-        """Makes the scans of HashKV run one at a time, because each holds a page of rows between its steps."""
+        """The lock that lets only one HashKV scan run at a time, because a scan holds a page of rows between steps."""
         return asyncio.Lock()
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
@@ -135,7 +139,7 @@ class MaintenanceService(Pipeline):
         return response
 
     async def defragment(self, _request: DefragmentRequest, context: Context) -> DefragmentResponse:
-        """Wait until this node has freed the space of compacted history. It also frees that space in the background."""
+        """Free the space of this node's compacted history now. Otherwise the node does so in the background."""
         await self._delete_compacted_rows(context, and_vacuum=True)
         return DefragmentResponse()
 
@@ -152,7 +156,7 @@ class MaintenanceService(Pipeline):
         raise ApiError(Code.INVALID_ARGUMENT, "etcdserver: invalid downgrade target version")
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
-        """Return the state hash, which is equal on all nodes that have applied the same slots."""
+        """Return the first 32 bits of the state hash, which is equal on all nodes that have applied the same slots."""
         await self._wait_for_slot_boundary()
         self._check_policy(context)
         short_hash = int.from_bytes(self._backend.store.state_hash[:4], "big")
@@ -164,7 +168,8 @@ class MaintenanceService(Pipeline):
             return await self._hash_kv(request, context)
 
     async def _hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
-        await self._delete_compacted_rows(context)  # the hash covers all stored rows; nodes delete at their own pace
+        # The hash covers all stored rows, and nodes delete compacted rows at their own pace. So finish deleting first.
+        await self._delete_compacted_rows(context)
         self._check_policy(context)
         store = self._backend.store
         scan = store.begin_hash_kv(request.revision)
@@ -184,32 +189,32 @@ class MaintenanceService(Pipeline):
         store = self._backend.store
         trailer = BackupTrailer()
         revision = store.revision
-        remaining = store.used_pages_bytes()
+        remaining_bytes = store.used_pages_bytes()
         with closing(Reservation(context.account, _BACKUP_BYTES)):
             async with aclosing(self._backend.snapshot()) as chunks:
                 async for chunk in chunks:
                     trailer.update(chunk)
-                    remaining -= len(chunk)
-                    yield self._snapshot_response(chunk, max(remaining, 1), revision)
+                    remaining_bytes -= len(chunk)
+                    yield self._snapshot_response(chunk, max(remaining_bytes, 1), revision)
 
         padding, digest = trailer.finish()
         yield self._snapshot_response(padding, len(digest), revision)
         yield self._snapshot_response(digest, 0, revision)
 
     async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
-        """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
+        """Return a page of the log. The call fails on a partitioned node, so that an archiver tries another node."""
         await self.wait_for_read_index(context)
         await context.account.wait_until(context.account.can_build_large_response)
         with closing(Reservation(context.account, _LOG_PAGE_BYTES)):
             page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
-        self._check_policy(context)  # the page can end beyond the read index
+        self._check_policy(context)  # the page may include slots that were applied after the previous check
         return self._fill_header(page)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
         """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
 
         Raises:
-            ApiError: If this node is not the leader, the target is no voter or cannot lead, or the transfer times out.
+            ApiError: If this node does not lead, the target is not a voter or cannot lead, or the transfer times out.
         """
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
@@ -222,7 +227,7 @@ class MaintenanceService(Pipeline):
         return MoveLeaderResponse()
 
     async def _wait_for_slot_boundary(self) -> None:
-        """Wait until no log slot is partly applied. Applying a large one takes several event loop passes."""
+        """Wait until no log slot is partly applied. Applying a large slot takes several event loop passes."""
         # Check on every pass, because the gap between two slots may last only a single pass.
         while self._backend.store_maintainer.phase is Phase.IN_SLOT:  # noqa: ASYNC110
             await asyncio.sleep(0)

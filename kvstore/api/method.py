@@ -1,4 +1,8 @@
-"""The interface between the frontend, which serves the client port, and the API: methods, handlers and contexts."""
+"""The interface between the frontend, which serves the client port, and the API's handlers.
+
+`kvstore.api.registry` describes each RPC as a `Method`. For each call, the frontend looks up the method, creates a
+`Context`, and passes the decoded request and that context to the method's handler.
+"""
 
 import asyncio
 import math
@@ -44,7 +48,7 @@ class Context:
         timeout_s: The client's timeout.
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
-        can_build_response: Returns whether the buffers of unsent responses have room for another large one.
+        can_build_response: Returns whether the buffers of unsent responses have room for another large response.
         wait_for_buffer: Waits until a session stream's response buffer has room. None for other calls.
         caller: The client's address and certificate.
         account: The account that pays for the call's time and memory. Start the call's tasks with its `spawn`.
@@ -54,7 +58,8 @@ class Context:
         audit: Writes an error message to the audit log, for `audit_denial`. It takes the context as an argument,
             because capturing it would make a reference cycle that keeps the connection's buffers alive.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
-        parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
+        parsed_bytes: Returns the estimated memory of a stream's latest request, so that a handler that keeps the
+            request can charge for it.
     """
 
     timeout_s: float = math.inf
@@ -80,7 +85,7 @@ class Context:
     def audit_denial(self, message: str, request: Message | None = None) -> None:
         """Write an error to the audit log if it is a denial. `request` defaults to the call's request.
 
-        Use this for errors that the handler does not raise. `AuthInterceptor` records the raised ones.
+        Use this for errors that the handler does not raise. `AuthInterceptor` records the errors that are raised.
         """
         if message in ACCESS_DENIED_MESSAGES:
             self.audit(self, message, request)
@@ -124,17 +129,17 @@ A response is a message, its encoding, or a list of the parts of its encoding. A
 """
 
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
-"""Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
+"""Returns the response to a unary request, or the encoded parts of a large response. Fails by raising `ApiError`."""
 
 GroupHandler = Callable[[Sequence[Any], Context], Coroutine[Any, Any, None]]
-"""Answers each `kvstore.api.request.Request` of a group. A raised `ApiError` applies to the unanswered ones.
+"""Answers each `kvstore.api.request.Request` of a group. A raised `ApiError` applies to all unanswered requests.
 
 The annotation cannot name `Request`, whose module imports this one.
 """
 
 
 class Authenticator(Protocol):
-    """Finds out who is calling before a request is decompressed or parsed, so that the right caller pays for that."""
+    """Identifies the caller before a request is decompressed or parsed, so that this work is charged correctly."""
 
     def identify(self, context: Context) -> bool:
         """Charge the connection to its caller. Return False if the local state does not know that caller."""
@@ -157,10 +162,14 @@ class Method:
     group_handler: GroupHandler | None = None
     """Serves any number of unary calls at once, each as `handler` would."""
     is_multiplexed: bool = False
-    """Each message of the stream carries many requests. Its handler drops one message before it waits for the next."""
+    """Whether each message of the stream carries many requests, as in the session stream.
+
+    The handler of such a stream releases each message before it waits for the next message.
+    """
     ends_without_leader: bool = False
-    """With etcd's require-leader option, the stream fails when the leader is lost, even before its first message."""
+    """Whether losing the leader fails a stream with etcd's require-leader option, even before its first message."""
     authenticator: Authenticator | None = None
+    """Set by `AuthInterceptor.protect`."""
 
     @property
     def service(self) -> str:

@@ -1,7 +1,8 @@
 """Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
 
 A request counts under its etcd method whether it arrives over gRPC, as JSON or inside a session stream.
-Requests that arrive together share one `Measurement`, so the overhead of measuring is paid once for all.
+A transport calls `RequestMetrics.measure` when requests arrive, and ends the returned `Measurement` as it answers them.
+Requests that arrive together share one `Measurement`, so the overhead of measuring is paid only once.
 """
 
 import logging
@@ -24,6 +25,7 @@ logger = logging.getLogger(__name__)
 
 _BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+# Status codes as Go's gRPC library spells them, such as "InvalidArgument".
 _CODE_LABELS: Final[dict[int, str]] = {
     **{code: code.name.title().replace("_", "") for code in Code},
     Code.OK: "OK",
@@ -43,6 +45,8 @@ UNARY_PATHS: Final[dict[type, str]] = {
 
 
 class _MethodStats:
+    """The counters of one method. `kind` is its `grpc_type` label, and `handled` counts ended requests by status."""
+
     def __init__(self, kind: str, service: str, name: str) -> None:
         self.labels = (kind, service, name)
         self.name = name
@@ -54,7 +58,7 @@ class _MethodStats:
 
 
 class Measurement:
-    """Requests to one method that started at the same time.
+    """Counts and times requests to one method that started together. `pending` is how many have not ended yet.
 
     As a context manager, it ends the `pending` requests on exit, with the status OK unless there is an exception.
     """
@@ -78,11 +82,11 @@ class Measurement:
 
     def take_one(self, context: Context) -> "Measurement":
         """Move one pending request to a measurement of its own."""
-        own = Measurement(self._stats, context, 0, self._timers, self._slow_s)
+        measurement = Measurement(self._stats, context, 0, self._timers, self._slow_s)
         self.pending -= 1
-        own.pending = 1
-        own._started_at = self._started_at
-        return own
+        measurement.pending = 1
+        measurement._started_at = self._started_at
+        return measurement
 
     def end(self, count: int = 1, code: int = Code.OK) -> None:
         """Record that `count` requests have ended with the gRPC status `code`."""
@@ -151,7 +155,7 @@ class RequestMetrics(Collector):
         self._gauges: list[tuple[str, str, Callable[[], int]]] = []
 
     def add_gauge(self, name: str, description: str, read: Callable[[], int]) -> None:
-        """Export a number that a service keeps."""
+        """Export a gauge whose value is taken from `read` at each scrape."""
         self._gauges.append((name, description, read))
 
     def add_methods(self, methods: Iterable[Method]) -> None:
@@ -188,7 +192,10 @@ class RequestMetrics(Collector):
 
 
 class SessionMeasurements(dict[type, Measurement]):
-    """The measurements of one message from kvclient, by type of request. Each is created on first use, empty."""
+    """The measurements of one message of a session stream, by type of request.
+
+    Looking up a new type creates a measurement with no requests, to which the stream then adds.
+    """
 
     def __init__(self, metrics: RequestMetrics, context: Context) -> None:
         self._metrics = metrics

@@ -2,6 +2,9 @@
 
 A long read is a generator (`Resumable`) that yields the cost of each step in work units. Reading `BYTES_PER_WORK_UNIT`
 bytes costs one unit, so the same units measure memory.
+
+Handlers run such a generator with `run_in_slices` if its result is small, and with `ReadPacer.run` if it builds a
+response that may be large.
 """
 
 import asyncio
@@ -17,8 +20,11 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Res
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
 _READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of a caller's unfinished reads
-_ALLOWANCE_DIVISOR: Final = 8  # the allowance is at most this fraction of the node's limit
-_CHEAP_UNITS: Final = 64
+_ALLOWANCE_DIVISOR: Final = 8  # the allowance is at most the node's memory limit divided by this
+
+_CHEAP_UNITS: Final = 64  # the most work that `result_if_cheap` does
+
+# `yield_to_requests` returns after this many event loop iterations or this much time, whichever comes first.
 _YIELD_ITERATIONS: Final = 16
 _YIELD_MAX_S: Final = 0.05
 
@@ -26,7 +32,7 @@ T = TypeVar("T")
 
 
 class _ReadMemoryFull(Exception):
-    """Unfinished reads hold too much memory for this one to continue."""
+    """A read must start again later, because its caller or the node is short of memory."""
 
 
 async def yield_to_requests() -> None:
@@ -44,7 +50,7 @@ async def yield_to_requests() -> None:
 
 
 def result_if_cheap(dry_run: Resumable[int]) -> int | None:
-    """Return a dry run's result, or None if it needs more than `_CHEAP_UNITS` of work or is rejected."""
+    """Run a write's dry run without pausing. Return None if it needs more than `_CHEAP_UNITS` or is rejected."""
     units = 0
     with closing(dry_run):
         try:
@@ -64,7 +70,8 @@ async def run_in_slices(work: Resumable[T], account: Account) -> T:
     with closing(work):
         try:
             while True:
-                # An exempt account's slice never ends. Counting units bounds its work too, and is deterministic.
+                # `is_slice_over` is never true for an exempt account, such as the node's own. Counting units bounds the
+                # work of those accounts too, and is deterministic.
                 if units >= WORK_PER_ITERATION or account.is_slice_over():
                     units = 0
                     if account.is_exempt:
@@ -79,17 +86,20 @@ async def run_in_slices(work: Resumable[T], account: Account) -> T:
 
 @dataclass(slots=True)
 class _Allowance:
+    """The memory that one caller's unfinished reads share, in work units. See `ReadPacer.run`."""
+
     units_max: int
     used_units: int = 0
-    is_exceeded_by_one_read: bool = False
+    is_exceeded_by_one_read: bool = False  # `used_units` does not include that read
     restart_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class ReadPacer:
-    """Builds only a few large responses at a time, because unfinished ones cannot be sent to free their memory."""
+    """Builds only a few large responses at a time, because a partial response cannot be sent to free its memory."""
 
     def __init__(self) -> None:
         self._allowances: WeakKeyDictionary[object, _Allowance] = WeakKeyDictionary()  # by caller
+        # A restarted read takes three locks in order: its connection's, its caller's, and the lock for all callers.
         self._connection_queues: WeakKeyDictionary[Account, asyncio.Lock] = WeakKeyDictionary()
         self._restart_queue = asyncio.Lock()
 
@@ -127,7 +137,7 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
     """
     units = 0
     shared_units = 0  # the units that count against the allowance
-    exceeded: _Allowance | None = None  # set once this is the one read that may exceed the allowance
+    exceeded_allowance: _Allowance | None = None  # set once this is the one read that may exceed the allowance
     reservation = Reservation(account)
     try:
         while True:
@@ -140,15 +150,17 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
             if may_restart and not account.can_build_large_response():
                 raise _ReadMemoryFull
 
-            if allowance is not None and exceeded is None:
+            if allowance is not None and exceeded_allowance is None:
                 shared_units += cost
                 allowance.used_units += cost
                 if may_restart and allowance.used_units > allowance.units_max:
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull
+
+                    # This read becomes the one that may exceed the allowance, and stops counting against it.
                     allowance.used_units -= shared_units
                     shared_units = 0
-                    exceeded = allowance
+                    exceeded_allowance = allowance
                     allowance.is_exceeded_by_one_read = True
             yield cost
     except StopIteration as done:
@@ -159,5 +171,5 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
         reservation.set(0)
         if allowance is not None:
             allowance.used_units -= shared_units
-        if exceeded is not None:
-            exceeded.is_exceeded_by_one_read = False
+        if exceeded_allowance is not None:
+            exceeded_allowance.is_exceeded_by_one_read = False

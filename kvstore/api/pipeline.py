@@ -1,11 +1,21 @@
-"""The one routine for writes and the one for reads (One way in).
+"""The steps that every write and every read takes, whichever transport it came from.
+
+    write: bound and validate -> authorize -> measure -> wait for room -> execute
+    read:  bound and validate -> wait for a read index -> authorize -> wait for room -> execute
+
+"One way in" in docs/internals/architecture.md describes the steps. To *measure* a write is to estimate its cost in the
+*units* of `kvstore.callers.write_window`. This may take a *dry run*, which evaluates the write against the local state
+without changing anything. *Room* is memory for the response and, for a write, a place in the write window.
 
 Every transport decodes its requests and passes them here as a list. Each step answers the requests that it refuses
 and passes on the rest, as one of the types in `kvstore.api.request`. If a step raises `ApiError`, the node itself has
 a problem, and the error applies to all requests that are still unanswered.
 
-A step empties the queue that it is given. Otherwise the queue would keep a request's memory after it has been answered,
-when no connection is charged for it any more.
+The requests of a list share one task. If they are unrelated calls, a request that needs a slow step would *hold up
+others*, so it continues *alone*, in a task of its own.
+
+A step empties the queue that it is given. Otherwise the queue would keep an answered request in memory, although no
+connection is charged for that memory any more.
 """
 
 import asyncio
@@ -46,7 +56,7 @@ PART_UNITS: Final = 128
 """A long list of writes enters the write window in parts of about this size."""
 _SMALL_READ_UNITS: Final = 8  # the write window does not count a write's reads up to this size
 _WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
-_KEYS_PER_WORK_UNIT: Final = 2
+_KEYS_PER_WORK_UNIT: Final = 2  # a scan counts as at least one work unit for this many keys
 _GETS_PER_STEP: Final = 256
 
 _ValidT = TypeVar("_ValidT")
@@ -60,7 +70,7 @@ Replicate = Callable[[Sequence[MeasuredWrite[RequestT]], Context], Awaitable[Non
 class Pipeline(Service):
     """Base class of the services that read keys or write to the log for a client."""
 
-    _version = 0  # the cluster version when a transaction last asked for it
+    _version = 0  # the cluster version, as `_check_txn` last read it
 
     async def write(
         self, requests: Sequence[RequestT], context: Context, replicate: Replicate[RequestT] | None = None
@@ -128,6 +138,7 @@ class Pipeline(Service):
         return await self._call(self.write, message, context)
 
     async def _call(self, routine: _Routine[_MessageT], message: _MessageT, context: Context) -> Any:
+        """Pass one message through `read`, `write` or `read_or_write`. Return its response or raise its error."""
         request = DirectRequest(message, context)
         await routine([request], context)
         return request.take_response()
@@ -218,7 +229,7 @@ class Pipeline(Service):
         except BaseException:
             for write, denial in denials.items():
                 if denial:
-                    write.request.audit(denial().message)  # or a client could avoid the record by hanging up
+                    write.request.audit(denial().message)  # otherwise a client could avoid the record by hanging up
             raise
 
         denials = await self._find_denials(deque(denials), context)
@@ -238,7 +249,9 @@ class Pipeline(Service):
     ) -> dict[ValidWrite[RequestT], type[AccessDenied] | None]:
         """Map each write, in order, to the error with which the local state denies it, or to None.
 
-        Unless a quick check permits it, a put batch is split, and a write that holds up others moves to its own task.
+        `auth.permits` is a quick check. A write that does not pass it gets the full check, which may be slow. Before
+        the full check, a put batch is split into its puts. A write that would hold up others moves to its own task
+        instead, and is left out of the result.
         """
         store = self._backend.store
         denials: dict[ValidWrite[RequestT], type[AccessDenied] | None] = {}
@@ -264,7 +277,10 @@ class Pipeline(Service):
     # Measure
 
     async def _measure(self, writes: deque[ValidWrite[RequestT]], context: Context) -> list[MeasuredWrite[RequestT]]:
-        """Take writes until their reads add up to `PART_UNITS`, and return those that are not too expensive."""
+        """Remove and measure writes until their reads add up to `PART_UNITS`, and return the measured writes.
+
+        The result omits writes that are refused as too expensive, and writes that move to a task of their own.
+        """
         measured = []
         total_units = 0
         while writes and total_units < PART_UNITS:
@@ -300,18 +316,20 @@ class Pipeline(Service):
             return units
 
         try:
-            measured_at = store.applied_end
+            applied_end_before = store.applied_end
             try:
                 return await self.pacer.run(start, context.account)
-            except RequestRejected:  # only a rejection needs up-to-date state, which costs a round trip
+            except RequestRejected:
+                # The local state may be stale. Catching up costs a round trip, so only a rejection is checked again.
                 await self._catch_up(context)
-                if store.applied_end == measured_at:
+                if store.applied_end == applied_end_before:
                     raise
             return await self.pacer.run(start, context.account)
         except RequestRejected as error:
             if isinstance(error, LimitExceeded) and not write.request.may_be_retry:
                 raise
-            return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)  # the state machine decides, at an unknown cost
+            # Leave the decision to the state machine. The cost is unknown, so assume the worst.
+            return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)
 
     def _dry_run_in_steps(self, command: Message | Footprint, context: Context) -> Resumable[int]:
         assert isinstance(command, (Footprint, rpc.DeleteRangeRequest)), "no other write can read a range of keys"
@@ -365,11 +383,12 @@ class Pipeline(Service):
             if can_respond():
                 ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
                 return ticket
-            window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
+            window.leave(ticket, is_applied=False)  # otherwise the caller's other connections would wait too
             await account.wait_until(can_respond)
             ticket = window.try_enter(account, units)
 
     def _value_bytes(self, keys: Sequence[bytes]) -> int:
+        """Return the total size of the keys' current values."""
         return sum(map(self._backend.store.key_index.value_length, keys))
 
     # Execute writes
@@ -397,7 +416,8 @@ class Pipeline(Service):
             try:
                 results = await self._backend.write_all([self.log_entry(write, context) for write in writes])
             except BaseException:
-                # The writes may be in the log all the same, so they keep their place for now.
+                # The writes may have entered the log despite the error, so they keep their place in the window until
+                # they are applied or lost.
                 self._backend.after_abandoned_writes(partial(leave_window, is_applied=False))
                 raise
             leave_window(is_applied=True)
@@ -438,13 +458,13 @@ class Pipeline(Service):
     def _abandon_reads(
         self, reads: Sequence[ValidRead], gets: Gets | None, context: Context, error: ApiError | None = None
     ) -> None:
-        """End reads that got no read index: audit the forbidden ones, and answer all with `error`, if there is one."""
+        """End reads that got no read index. Audit each forbidden read, and answer every read with `error` if given."""
         if gets is not None:
             reads = [*map(self._check_read, gets.pop_all()), *reads]
         is_answer_audited = isinstance(error, AccessDenied)
         for read in reads:
             if not is_answer_audited and not self._may_read(read, context):
-                read.request.audit(PermissionDenied.message)  # or a client could avoid the record by hanging up
+                read.request.audit(PermissionDenied.message)  # otherwise a client could avoid the record by hanging up
             if error is not None:
                 _refuse(read.request, error)
 
@@ -551,7 +571,7 @@ def _separate_reads_from_writes(
 
 
 def _refuse(request: Request[Message], error: ApiError) -> None:
-    drop_tracebacks(error)  # their frames refer to the request, which may keep the error
+    drop_tracebacks(error)  # avoids a cycle: the frames refer to the request, and the request may keep the error
     request.answer(error)
 
 

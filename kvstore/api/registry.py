@@ -1,4 +1,7 @@
-"""The table of RPC methods: maps each method of the .proto files to its handler and to who may call it."""
+"""The table of RPC methods: maps each method of the .proto files to its handler and to who may call it.
+
+The server calls `all_methods` when it starts to serve, and `kvstore.api.frontend` dispatches calls through the result.
+"""
 
 from collections.abc import Callable
 from inspect import isasyncgenfunction
@@ -59,6 +62,7 @@ def all_methods(
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
+    # Each row has a method's name, its policy, its handler and, optionally, a handler for a whole group of calls.
     methods = (
         _method("KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
         _method("KV/Put", Policy.USER, kv.put, kv.put_group),
@@ -125,7 +129,7 @@ def all_methods(
 def _method(
     name: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
 ) -> Method:
-    """Describe a method. It is a streaming one if `handler` is an async generator."""
+    """Build a `Method`. If `handler` is an async generator, the method streams, and `traits` are its other fields."""
     path = PATHS[name]
     messages = message_classes(name)
     if isasyncgenfunction(handler):

@@ -1,12 +1,12 @@
 """The types of a read or a write on its way through `kvstore.api.pipeline`.
 
-A transport decodes a `Request`. A step of the pipeline that learns something about it returns a new type, which the
-later steps require:
+A transport decodes a `Request`. Validating or measuring the request wraps it in a new type, which the later steps
+require. So neither step can be skipped:
 
     Request -> ValidWrite -> MeasuredWrite
     Request -> ValidRead
 
-`Gets` are valid from the start.
+`Gets` holds many reads of single keys, and needs no validation.
 """
 
 from abc import ABC, abstractmethod
@@ -22,6 +22,7 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.footprint import Footprint
 
+# For each type of command, the name of the field of `Entry` that holds it.
 _ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 
 MessageT_co = TypeVar("MessageT_co", bound=Message, covariant=True)
@@ -38,7 +39,7 @@ class Request(ABC, Generic[MessageT_co]):
 
     Attributes:
         size_bytes: An upper bound on the size of the encoded message. A read may leave it at 0.
-        count: The number of client requests that this one stands for. Only a put batch has more than one.
+        count: The number of client requests that this object represents: 1, except for a put batch.
         may_be_retry: Whether an earlier attempt may be in the log. If so, the request must get that attempt's result.
     """
 
@@ -69,7 +70,10 @@ class Request(ABC, Generic[MessageT_co]):
         return (self,)
 
     def withhold_command(self) -> None:
-        """Make `to_entry` only ask for the result of the earlier attempt. Requires `may_be_retry`."""
+        """Make `to_entry` omit the command, and only ask for the result of the earlier attempt.
+
+        The pipeline calls this for a denied write that `may_be_retry`, as its first attempt may have been permitted.
+        """
         raise NotImplementedError
 
     @property
@@ -98,7 +102,7 @@ class Gets(ABC):
 
     @abstractmethod
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
-        """Answer and remove as many keys as there are `values`, which come from `StoreReader.get`."""
+        """Answer and remove the first `len(values)` keys. Each value has the form that `StoreReader.get` returns."""
 
     @abstractmethod
     def pop(self, index: int) -> Request[RangeRequest]:
@@ -144,7 +148,9 @@ class ValidWrite(Generic[RequestT]):
 
 @dataclass(slots=True, eq=False)
 class MeasuredWrite(Generic[RequestT]):
-    """A permitted write whose cost is known. It drops the footprint, which can be many times larger than the message.
+    """A permitted write whose cost is known.
+
+    The footprint is not kept, because it can be many times larger than the message.
 
     Attributes:
         read_keys: The keys whose values the write reads. Empty if it was measured by a dry run.
@@ -157,7 +163,10 @@ class MeasuredWrite(Generic[RequestT]):
 
 
 class DirectRequest(Request[MessageT_co]):
-    """A request that keeps its outcome for a handler to return. `AuthInterceptor` audits a denial that is raised."""
+    """A request that a handler passes through the pipeline itself, before it collects the outcome.
+
+    `answer` does not audit a denial, because `take_response` raises it, and `AuthInterceptor` audits raised denials.
+    """
 
     def __init__(self, message: MessageT_co, context: Context) -> None:
         self.message = message

@@ -1,11 +1,18 @@
-"""The tree of accounts, and the scheduler that serves it.
+"""The accounts that record each connection's time and memory, and the scheduler that shares both fairly.
 
-The order of waiting slices is start-time fair queueing (Goyal, Vin and Cheng, 1996), which needs no estimate of a
-slice's length: a branch's *tag* grows by the time that its slices took, and the branch with the lowest tag goes next.
-A group's *clock* is the tag of a child that has used exactly its share. A child that is under its share falls behind
-the clock. Idling earns it at most one slice of credit.
+A node has one `Scheduler`. Each connection opens an `Account`, through which it runs its work and declares its memory.
+Accounts are the leaves of a tree. Its inner nodes are `Group`s, such as all the connections of one user. A *branch* is
+either an account or a group. Until a connection logs in, it belongs to its port's *anonymous pool*, a group with a
+memory limit of its own.
 
-`kvstore.callers.thresholds` lists what waits as memory fills up.
+**Time.** Waiting slices are ordered by start-time fair queueing (Goyal, Vin and Cheng, 1996), which needs no estimate
+of a slice's length. A branch's *tag* grows by the time that its slices took, and the branch with the lowest tag goes
+next. For example, if Alice's slices take 4 ms and Bob's take 1 ms, Bob runs four slices for each of Alice's. A group's
+*clock* is the tag that a child would have if it had used exactly its share. The tag of a child that uses less falls
+behind the clock, but idling earns at most one slice of credit.
+
+**Memory.** Work that needs memory waits until a predicate such as `Account.can_read_input` holds.
+`kvstore.callers.thresholds` lists the predicates and their thresholds.
 """
 
 import asyncio
@@ -65,10 +72,10 @@ class CallerUsage(NamedTuple):
     kind: Kind
     connections: int
     used_s: float
-    waited_s: float  # time during which it had a slice or a write waiting
+    waited_s: float  # time during which the caller had a slice or a write waiting
     held_bytes: int
-    cut_offs: int
-    is_slowed: bool
+    cut_offs: int  # how many of its connections were closed to free memory
+    is_slowed: bool  # whether it recently had to wait for memory, or for time after using up its share
 
 
 class _Branch:
@@ -79,7 +86,7 @@ class _Branch:
         self.used_s = 0.0
         self.held_bytes = 0
         self.tag = 0.0 if parent is None else parent.clock
-        self.queued_in: Group | None = None
+        self.queued_in: Group | None = None  # the group in whose queue this branch waits, if any
 
 
 class Group(_Branch):
@@ -89,17 +96,20 @@ class Group(_Branch):
         super().__init__(parent)
         self.kind = kind
         self.name = name
-        self.memory_max = math.inf
-        self.children: dict[object, Account | Group] = {}  # oldest first
+        self.memory_max = math.inf  # in bytes; only the root and the anonymous pools have a limit
+        self.children: dict[object, Account | Group] = {}  # oldest first; keyed by the account, or by (kind, name)
         self.connections = 0
-        self.cut_offs = 0
+        self.cut_offs = 0  # connections that were closed to free memory
         self.clock = 0.0
+
         self.waited_s = 0.0
-        self.waiting_since = 0.0
-        self.waited_until = 0.0
-        self.slowed_at = -math.inf
-        self.shared: Account | None = None
-        self.queue: list[tuple[float, int, Account | Group]] = []  # a heap of the children that may be waiting
+        self.waiting_since = 0.0  # when `queue` last stopped being empty
+        self.waited_until = 0.0  # the end of the last wait that `waited_s` includes
+        self.slowed_at = -math.inf  # for `CallerUsage.is_slowed`
+
+        self.shared: Account | None = None  # see `Scheduler.shared_account`
+        # A heap of (tag, arrival number, child) for the children that may have a slice waiting.
+        self.queue: list[tuple[float, int, Account | Group]] = []
 
     def next_slice(self, now: float) -> _Slice | None:
         """Take a slice from the child with the lowest tag."""
@@ -133,8 +143,9 @@ class Group(_Branch):
     def pick_victim(self) -> "Account":
         """Choose a connection to close, from the caller or host that holds the most memory.
 
-        The victim is its oldest connection that holds at least half as much as its largest. If the largest were chosen,
-        a flood of idle connections would displace every connection that is logging in, which holds slightly more.
+        The victim is the oldest connection there that holds at least half as much memory as the largest connection.
+        Always choosing the largest would let a flood of idle connections displace every connection that is logging in,
+        because logging in takes slightly more memory.
         """
         largest = max(self.children.values(), key=lambda child: child.held_bytes)
         if isinstance(largest, Account):
@@ -147,10 +158,12 @@ class Account(_Branch):
 
     Attributes:
         caller: The user, host or anonymous pool that is charged.
+        pool: The anonymous pool in which the connection started, and to which `log_out` returns it.
         is_anonymous: Whether the connection is in an anonymous pool.
         is_exempt: Whether the connection is neither charged nor made to wait. A peer's connection is exempt.
         unsent_bytes: The held bytes that wait for the client to read them.
-        reserved_bytes: The held bytes that are reserved for the rest of its large requests.
+        reserved_bytes: The held bytes that are reserved for the parts of large requests that have yet to arrive.
+        waiting: The slices that wait for a turn, oldest first.
     """
 
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
@@ -223,6 +236,7 @@ class Account(_Branch):
             self.scheduler.enqueue(self)
 
     def _leave(self) -> None:
+        """Remove the account and its memory from its groups. `parent` stays set, so that its tasks can still queue."""
         if self.parent is not None:
             del self.parent.children[self]
             for group in self._path:
@@ -391,6 +405,7 @@ class Account(_Branch):
         return root.held_bytes + size <= root.memory_max * threshold
 
     def _for_requests(self, threshold: float) -> float:
+        """Raise `threshold` if responses are unsent: the window updates that they need may be behind more requests."""
         return threshold + WINDOW_UPDATES if self.unsent_bytes else threshold
 
     async def wait_until(self, condition: Callable[[], bool], *, blocks_input: bool = False) -> None:
@@ -400,6 +415,8 @@ class Account(_Branch):
 
 
 class _Wait(NamedTuple):
+    """A task's wait for memory, in `Account.wait_until`."""
+
     account: Account
     is_over: Callable[[], bool]
     blocks_input: bool  # the connection's input is held up, so the client cannot be expected to make progress
@@ -479,10 +496,11 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
         self._account = account
         self._work = work
         self._held_bytes = held_bytes
-        self._error: BaseException | None = None
+        self._error: BaseException | None = None  # to be thrown into the coroutine at its next step
         self._is_queued = False
 
     def move_to(self, account: Account) -> bool:
+        """Charge `account` from now on. Return False, and change nothing, if a step is already queued."""
         if self._is_queued:
             return False
         self._account.hold(-self._held_bytes)
@@ -491,6 +509,7 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
         return True
 
     def send(self, _value: None) -> Any:
+        """Run the coroutine's next step as a slice. If the account must wait, suspend the task on a `_Gate` instead."""
         account = self._account
         scheduler = account.scheduler
         if scheduler.is_contended and not self._is_queued and account.must_wait():
@@ -535,7 +554,8 @@ class Scheduler:
 
     Args:
         memory_max: Limit in bytes on the memory that the node holds for all callers together.
-        process: Measures the process. None if that is impossible or the process is shared; only accounts count then.
+        process: Measures the process. Pass None if that is impossible or the process is shared. Then only the memory
+            that the accounts declare is counted.
         clock: Returns seconds. It is not a CPU clock, because a slice that waits for the disk also blocks the loop.
             It times the node's own work. How long a connection has made no progress is taken from `time.monotonic`.
         is_applying: Returns whether the node is in the middle of a long command, for which all later writes wait.
@@ -546,8 +566,8 @@ class Scheduler:
         is_under_pressure: Whether half of the memory was in use when it was last measured. Until then nothing waits.
         caller_count: The number of callers that hold memory, or 1 if the node is not under pressure.
         share_bytes: Each caller's fair share of the memory.
-        responses_may_exceed_limit: Whether the node is full of something other than responses, such as watches, or the
-            very requests that wait to be answered.
+        responses_may_exceed_limit: Whether large responses are built although the node is full. They are if the memory
+            is held by something other than responses, such as watches or the requests that wait to be answered.
         overcommit_bytes: The amount by which the limit is raised because no work in progress would free memory.
         awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
     """
@@ -572,8 +592,8 @@ class Scheduler:
         self.awaited_since: dict[Account, float] = {}
         self._waits: dict[asyncio.Future[None], _Wait] = {}
         self._input_progress_at = 0.0  # when the connections that wait to be read last had a chance to go on
-        self._order = itertools.count()
-        self._idle: dict[Group, None] = {}  # oldest first
+        self._order = itertools.count()  # arrival numbers, which break ties between equal tags
+        self._idle: dict[Group, None] = {}  # an ordered set of the groups without connections, oldest first
         self.overcommit_bytes = 0
         self.measure_memory()
 
@@ -732,7 +752,7 @@ class Scheduler:
         self.share_bytes = root.memory_max * FAIR_SHARES / self.caller_count
 
     def wait_for_memory(self, wait: _Wait) -> "asyncio.Future[None]":
-        """Return a future that completes once the wait seems to be over."""
+        """Return a future that completes once a poll finds the wait over. The waiter must check its condition again."""
         loop = asyncio.get_running_loop()
         if not self._waits:
             self._input_progress_at = time.monotonic()
@@ -744,8 +764,8 @@ class Scheduler:
     def _poll_waits(self) -> None:
         """End the waits that are over, and keep the others from lasting for ever.
 
-        It polls because no event tells when the process shrinks. There are two remedies for a wait that does not end:
-        raising the limit, and closing a stalled connection.
+        Polling is necessary because no event reports that the process has shrunk. There are two remedies for a wait
+        that does not end: raising the limit, and closing a stalled connection.
         """
         started_at = self.clock()
         self.responses_may_exceed_limit = not self._is_filled_by_responses()
@@ -767,6 +787,7 @@ class Scheduler:
         asyncio.get_running_loop().call_later(delay_s, self._poll_waits)
 
     def _is_filled_by_responses(self) -> bool:
+        """Return whether the connections with unread responses hold a significant part of the memory."""
         unread_bytes = sum(account.held_bytes for account in self.awaited_since if account.unsent_bytes)
         return unread_bytes >= self.root.memory_max * IN_TRANSIT
 
@@ -778,6 +799,7 @@ class Scheduler:
         return self._is_full() or bool(blocked)
 
     def _note_input_progress(self, blocked: set[Account], *, has_woken: bool) -> None:
+        """Reset the time for which input has been stuck, if no input is `blocked` or a woken task has found room."""
         has_found_room = has_woken and not self._is_full()
         if not blocked or has_found_room:
             self._input_progress_at = time.monotonic()
@@ -825,8 +847,8 @@ class Scheduler:
         if not self._needs_memory(blocked):
             return
         now = time.monotonic()
-        in_use = self.root.held_bytes / self.memory_max
-        grace_s = _RECENT_S * min(1, CLOSE_AT_ONCE - in_use)
+        used_fraction = self.root.held_bytes / self.memory_max
+        grace_s = _RECENT_S * min(1, CLOSE_AT_ONCE - used_fraction)
         stalled = {account for account, since in self.awaited_since.items() if now - since > grace_s} - blocked
         blocked_bytes = sum(account.held_bytes for account in blocked)
         is_input_stuck = now - self._input_progress_at > 2 * grace_s
@@ -844,6 +866,7 @@ class Scheduler:
             self._cut_off(pool.pick_victim(), pool)
 
     def _cut_off(self, account: Account, group: Group) -> None:
+        """Close the connection of `account` because `group` is short of memory."""
         caller = account.caller
         who = "anonymous callers hold" if account.is_anonymous else f"{caller.kind} {caller.name} holds"
         reason = (

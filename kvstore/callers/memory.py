@@ -1,11 +1,14 @@
-"""Finds the memory that the accounts have missed, by measuring the process.
+"""Measures the process to find memory that no account has declared. `Scheduler` lowers its limit by that amount.
 
 The accounts say who holds memory, but they are estimates. They miss copies, shared buffers, and free memory that the
 allocator has not returned to the kernel.
 
-The growth of the process is measured from a *baseline*, an estimate of the node's own memory. The baseline rises slowly
-towards the amount of memory that no account has declared. It stops rising while the growth is near the limit and may
-be due to callers.
+The *growth* of the process is its resident size minus a *baseline*, which estimates the node's own memory. For example,
+with 400 MiB resident and a baseline of 100 MiB, the growth is 300 MiB. If the accounts have declared 250 MiB, they have
+*missed* 50 MiB.
+
+The node's own memory can grow too, so the baseline rises slowly towards the resident memory that no account has
+declared. The baseline stops rising while the growth exceeds half of the limit and may be due to callers.
 """
 
 import math
@@ -30,7 +33,7 @@ class MemoryGauge:
     """Compares the growth of a process with the memory that the accounts have declared.
 
     Attributes:
-        usable_bytes: The limit, less the headroom for the next step.
+        usable_bytes: The limit, less headroom for the memory that may be allocated before the next measurement.
         precision_bytes: How far the baseline may rise in a second. A smaller change is not worth a measurement.
         missed_bytes: How far the growth exceeded the declared memory at the last measurement.
     """
@@ -43,27 +46,27 @@ class MemoryGauge:
         self._limit = limit
         self._process = process
         self._clock = clock
-        self._baseline = 0.0
-        self._measured_at = -math.inf
-        self._is_near_limit = False
+        self._baseline = 0.0  # in bytes
+        self._measured_at = -math.inf  # so that the first measurement may raise the baseline by any amount
+        self._is_near_limit = False  # while this is set, the baseline does not rise
 
     def measure(self, held_bytes: int) -> None:
         """Update `missed_bytes`. `held_bytes` is the total that the accounts have declared."""
         if self._process is None:
             return
         now = self._clock()
-        resident = self._process.resident_bytes()
+        resident_bytes = self._process.resident_bytes()
         pressure_bytes = self._limit * PRESSURE
         if not self._is_near_limit:
-            self._raise_baseline(towards=resident - held_bytes, elapsed_s=now - self._measured_at)
+            self._raise_baseline(towards=resident_bytes - held_bytes, elapsed_s=now - self._measured_at)
         self._measured_at = now
 
-        if resident - self._baseline > pressure_bytes:  # some of the growth may be free memory in the allocator
+        if resident_bytes - self._baseline > pressure_bytes:  # some of the growth may be free memory in the allocator
             self._process.release()
-            resident = self._process.resident_bytes()
-        self._baseline = min(self._baseline, resident)  # the node's own memory cannot exceed that of the process
+            resident_bytes = self._process.resident_bytes()
+        self._baseline = min(self._baseline, resident_bytes)  # the node's own memory cannot exceed that of the process
 
-        growth = int(resident - self._baseline)
+        growth = int(resident_bytes - self._baseline)
         may_be_due_to_callers = held_bytes > self._headroom_bytes / 2
         self._is_near_limit = growth > pressure_bytes and may_be_due_to_callers
         self.missed_bytes = max(0, growth - held_bytes)

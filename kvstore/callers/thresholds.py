@@ -1,6 +1,8 @@
-"""What happens as the memory of callers fills up, in multiples of the limit.
+"""The thresholds at which work starts to wait as callers fill the node's memory. `kvstore.callers.accounts` uses them.
 
-Work that frees memory waits last, so that a full node keeps moving. Each predicate is a method of `Account`.
+A threshold is a multiple of the memory limit for callers. For example, with a limit of 512 MiB, `INPUT` (17/16) makes
+the node stop reading from connections once callers hold 544 MiB. Work that frees memory has the highest thresholds, so
+that a full node keeps moving. Each predicate in the table is a method of `Account`.
 
 | In use | Constant      | What waits, or what happens                        | Predicate                |
 | ------ | ------------- | -------------------------------------------------- | ------------------------ |
@@ -14,16 +16,7 @@ Work that frees memory waits last, so that a full node keeps moving. Each predic
 | 3/2    | OVERCOMMIT    | the limit rises this far if nothing else can go on |                          |
 | 2      | CLOSE_AT_ONCE | a stalled connection gets no more time             |                          |
 
-The next constants adjust those thresholds. A caller's *share* is FAIR_SHARES divided by the number of callers.
-
-| Size | Constant         | Rule                                                                                     |
-| ---- | ---------------- | ---------------------------------------------------------------------------------------- |
-| 1/4  | FAIR_SHARES      | a connection within its part of a share may always be read and create watches            |
-| 1    | RESERVE          | for a caller within its share, FULL to RESPONSES are at least FULL + RESERVE / callers   |
-| 1/4  | WINDOW_UPDATES   | added to the thresholds for uploads, input and parsing, if a client has unread responses |
-| 1/64 | UNREAD_RESPONSES | under pressure, a connection's unread responses may take this part of what is free       |
-| 1/8  | IN_TRANSIT       | if transfers hold this much, the node waits for them instead of exceeding the limit      |
-| 1/4  | FLOOR            | memory that the accounts have missed lowers the limit, but not below this                |
+The remaining constants adjust those thresholds, and are explained where they are defined.
 """
 
 from typing import Final
@@ -36,9 +29,24 @@ RESPONSES: Final = 5 / 4
 OVERCOMMIT: Final = 3 / 2
 CLOSE_AT_ONCE: Final = 2.0
 
+# The part of the limit that is divided equally between the callers, which gives each caller its *share*. A connection
+# that stays within its part of that share may always be read, and may always create watches.
 FAIR_SHARES: Final = 1 / 4
+
+# Leaves room for light callers during a flood. For a caller within its share, each threshold from `FULL` to `RESPONSES`
+# is at least `FULL + RESERVE / number of callers`.
 RESERVE: Final = 1.0
-WINDOW_UPDATES: Final = 1 / 4  # the HTTP/2 window updates that unblock responses may be queued behind requests
+
+# Added to the thresholds for uploads, input and parsing if a client has unread responses. The HTTP/2 window updates
+# that unblock those responses may be queued behind more requests.
+WINDOW_UPDATES: Final = 1 / 4
+
+# Above `PRESSURE`, one connection's unread responses may take this part of the free memory.
 UNREAD_RESPONSES: Final = 1 / 64
+
+# If unfinished uploads and responses hold this part of the limit, the node waits for them instead of exceeding it.
 IN_TRANSIT: Final = 1 / 8
-FLOOR: Final = 1 / 4  # the missed memory may be the node's own, and not due to callers
+
+# Memory that no account has declared lowers the limit, but not below this part of it, because that memory may be the
+# node's own.
+FLOOR: Final = 1 / 4

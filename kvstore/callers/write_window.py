@@ -1,10 +1,10 @@
-"""Limits the writes that a node's callers have on their way through the log.
+"""Limits the writes that a node's callers have on their way through the log. `kvstore.api.pipeline` waits here.
 
 The log is first in, first out, so a flood of writes in the log delays every later write, on every node. The window
 admits enough writes to keep a cluster busy, and the callers that are writing share it equally. Other writes wait here.
 
-Writes are estimated in *units*: one for each request or operation, one for every 2 KiB that it writes or reads, and
-about one for every three keys that it scans.
+The cost of a write is estimated in *units*: one unit for each request or operation, one for every 2 KiB written or
+read, and about one for every three keys scanned. For example, a put of 10 KiB costs 1 + 5 units.
 """
 
 import asyncio
@@ -16,9 +16,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
-WINDOW_UNITS: Final = 1024
+WINDOW_UNITS: Final = 1024  # the size of the window for all callers together, before it is scaled for latency
 _BYTES_PER_UNIT: Final = 2048
-_RESERVE_UNITS: Final = 16
+_RESERVE_UNITS: Final = 16  # what each caller may have in flight beyond its share
 
 
 def write_units(requests: int, size_bytes: int) -> int:
@@ -34,7 +34,7 @@ class _Account(Protocol):
     """The members of `kvstore.callers.accounts.Account` that the window uses."""
 
     is_exempt: bool
-    tag: float
+    tag: float  # grows with the time that the account has used; the *least served* account has the lowest tag
 
     @property
     def caller(self) -> _Caller: ...
@@ -47,11 +47,11 @@ class Ticket:
     """The place of admitted writes in the window. Pass it to `WriteWindow.leave` once they are applied or lost."""
 
     account: _Account
-    caller: object
+    caller: object  # the account's caller at admission, or None if the account is exempt from the window
     units: int
     entered_at: float
-    unit_s_at_entry: float
-    apply_s_at_entry: float = 0.0
+    unit_s_at_entry: float  # `WriteWindow._unit_s` at admission
+    apply_s_at_entry: float = 0.0  # `WriteWindow._apply_s` at admission
     is_from_reserve: bool = False
     response_bytes: int = 0
 
@@ -74,21 +74,24 @@ class WriteWindow:
     The window holds roughly the work that a node applies in `latency_s`. If even the fastest write takes longer,
     because nodes are far apart or disks are slow, the window grows in proportion, so that throughput does not suffer.
 
-    Beside its share, each caller has a small *reserve*, so that a few small writes need not wait for its large ones.
+    Besides its share, each caller has a small *reserve*, so that a few small writes need not wait for its large writes.
     """
 
     def __init__(self, clock: Callable[[], float], *, latency_s: float) -> None:
         self._clock = clock
         self._latency_s = latency_s
-        self._latency_min_s = math.inf
-        self._scale = 1.0
+        self._latency_min_s = math.inf  # the latency of the fastest write; inf until a write has been measured
+        self._scale = 1.0  # the size of the window, as a multiple of `WINDOW_UNITS`
+
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
         self._waiting: dict[object, list[_Waiter]] = {}  # a heap for each caller
         self._reserved: Counter[object] = Counter()  # the part of each share that came from the reserve
-        self._units = 0
-        self._apply_s = 0.0
+        self._units = 0  # the units in flight, of all callers
+        self._apply_s = 0.0  # the running total of the time spent on applying
         self._arrivals = itertools.count()
-        self._unit_s = 0.0  # the running total of apply time per unit in flight; a ticket pays for its increase
+        # The running total of apply time per unit in flight. For each of its units, a ticket is charged the amount by
+        # which this total grew while the ticket was in the window.
+        self._unit_s = 0.0
 
     @property
     def has_waiting(self) -> bool:
@@ -162,6 +165,7 @@ class WriteWindow:
         self._scale = 1.0
 
     def _measure_latency(self, ticket: Ticket) -> None:
+        """Resize the window if the ticket's writes were the fastest so far."""
         latency_s = self._clock() - ticket.entered_at
         # A write that took long because the node was applying says nothing about the network, and must not widen the
         # window. This matters only for the first measurement, because later measurements can only narrow the window.
@@ -173,6 +177,7 @@ class WriteWindow:
             self._scale = max(1.0, latency_s / self._latency_s)
 
     def _is_full(self, caller: object) -> bool:
+        """Return whether `caller` has used up its share of the window, not counting its reserve."""
         used_units = self._shares[caller] - self._reserved.get(caller, 0)
         allowed_units = WINDOW_UNITS * self._scale / len(self._shares)
         return used_units >= allowed_units

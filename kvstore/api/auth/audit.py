@@ -1,8 +1,11 @@
 """The audit log: one JSON object per line for each login, denial and administrative call that this node handles.
 
-Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Administrative calls are
-always recorded. For every other kind of event, each user has a budget of bytes, and callers who have not logged in
-share one budget. So nobody can suppress another user's records, or quickly push old records out of the rotated files.
+`AuthInterceptor` writes the records. They contain only the request fields in `_FIELDS`, so they never contain
+passwords, tokens or values.
+
+Administrative calls are always recorded. Every other kind of event is rate-limited: each user has a *budget* of bytes,
+and callers who have not logged in share one budget. So nobody can suppress another user's records, or quickly push old
+records out of the rotated files.
 """
 
 import itertools
@@ -28,9 +31,12 @@ Event = Literal["login", "login_failed", "denied", "admin"]
 
 # (bytes in a burst, bytes per second). At these rates, anonymous callers need a week to fill all rotated files.
 _BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "denied": (64 << 10, 50)}
+
 _FILE_BYTES_MAX: Final = 16 << 20
 _OLD_FILES_MAX: Final = 4
 _STDERR_FD: Final = 2
+
+# A record truncates longer strings and lists.
 _TEXT_LENGTH_MAX: Final = 256
 _LIST_ITEMS_MAX: Final = 4
 _FIELDS: Final = frozenset(
@@ -43,9 +49,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Budget:
-    bytes: float
+    """A token bucket that limits one user's records of one kind of event."""
+
+    bytes: float  # how much may still be written; the last record can make this negative
     updated_at: float
-    suppressed: int = 0
+    suppressed: int = 0  # records dropped since the last record that was written
 
 
 class _RotatingFile:
@@ -72,11 +80,13 @@ class _RotatingFile:
                 os.close(fd)
 
     def _open(self) -> int:
+        """Return the file descriptor, opening the file first if necessary."""
         if self._fd is None:
             self._fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         return self._fd
 
     def _rotate(self) -> None:
+        """Rename the file to `<path>.1`, the previous `<path>.1` to `<path>.2`, and so on. The oldest file is lost."""
         self.close()
         names = [str(self._path), *(f"{self._path}.{number}" for number in range(1, _OLD_FILES_MAX + 1))]
         for older, newer in itertools.pairwise(reversed(names)):
@@ -102,7 +112,10 @@ class AuditLog:
         self._budgets: dict[tuple[Event, str], _Budget] = {}  # by event and user
 
     def record(self, event: Event, request: Message | None = None, **fields: str) -> None:
-        """Write a record, unless its budget is used up. The budget's next record reports how many were suppressed."""
+        """Write a record, or drop it if the user's budget for `event` is used up.
+
+        The next record written from that budget reports how many records were dropped.
+        """
         budget = self._refilled_budget(event, fields.get("user", ""))
         if budget.bytes <= 0:
             budget.suppressed += 1
@@ -122,6 +135,7 @@ class AuditLog:
             self._writer.write(f"{text}\n".encode())
 
     def _refilled_budget(self, event: Event, user: str) -> _Budget:
+        """Return the budget that pays for an event, after adding the bytes that it has earned since its last use."""
         if event == "admin":
             return _Budget(math.inf, 0.0)
         burst, bytes_per_s = _BUDGETS[event]
@@ -156,5 +170,5 @@ def _describe(value: Any) -> object:
             return value[:_TEXT_LENGTH_MAX]
         case int():
             return value
-        case _:
+        case _:  # a repeated field
             return [_describe(item) for item in value[:_LIST_ITEMS_MAX]]

@@ -1,10 +1,14 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
-It sets `Context.principal`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
-which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked later,
-before a handler looks at any data, and again against the very state that it reads or changes.
+`kvstore.api.registry` wraps each method with `AuthInterceptor.protect`. The wrapper sets `Context.principal`, the
+number that stands for the caller (see `kvstore.state.auth`). It also sets `Context.policy`, which
+`Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are not checked here. They are
+checked before a handler looks at any data, and again against the state that the handler reads or changes.
 
-It also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
+The wrapper also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
+
+The frontend calls `identify` and `authenticate` earlier, before it parses a request, so that the right caller is
+charged for the parsing.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -38,7 +42,8 @@ from kvstore.state.auth import (
     PermissionDenied,
 )
 
-# Programs repeat these every second, which would rotate all other records away. A repetition is not recorded.
+# Programs poll with these requests every second. Recording each poll would push all other records out of the audit log,
+# so a poll that repeats its connection's previous poll is not recorded.
 _POLLS: Final = (LogReadRequest, CallerListRequest)
 
 
@@ -49,7 +54,8 @@ class AuthInterceptor(Service):
         super().__init__(backend)
         self._tokens = tokens
         self._audit = audit
-        self._last_polls: WeakKeyDictionary[Account, tuple[str, int, str]] = WeakKeyDictionary()  # by connection
+        # The (method name, principal, outcome) of each connection's latest recorded poll.
+        self._last_polls: WeakKeyDictionary[Account, tuple[str, int, str]] = WeakKeyDictionary()
 
     def protect(self, method: Method) -> Method:
         """Return `method` with handlers that enforce its policy."""
@@ -75,7 +81,8 @@ class AuthInterceptor(Service):
         """Charge the connection to its caller, or raise `ApiError` if a required login is missing."""
         if method.policy is Policy.PUBLIC:
             return
-        if not self._backend.store.auth.is_enabled:  # the handler's own check covers a node that lags behind
+        # If authentication is on and this node merely lags behind, the wrapped handler's check still applies.
+        if not self._backend.store.auth.is_enabled:
             context.account.log_in("")
             return
         context.audit = partial(self._record, method)
@@ -91,12 +98,14 @@ class AuthInterceptor(Service):
         self._log_in(context)
 
     def _log_in(self, context: Context) -> None:
+        """Charge the connection to the identified user or, while authentication is off, to its host."""
         if not self._backend.store.auth.is_enabled:
             context.account.log_in("")
         elif context.user:  # a joining node is not a user, and stays anonymous
             context.account.log_in(context.user)
 
     async def _call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
+        """Check and run a unary call. Audit every denial, login and call that needs root."""
         assert method.handler is not None
         policy = method.policy
         # Any user may list alarms, but only root may change them.
@@ -120,12 +129,14 @@ class AuthInterceptor(Service):
         return response
 
     async def _call_group(self, method: Method, requests: Sequence[Request[Message]], context: Context) -> None:
+        """Check a group of unary calls once, as they have the same credentials, and run the group's handler."""
         assert method.group_handler is not None
         assert method.policy is Policy.USER
         context.audit = partial(self._record, method)
         context.policy = method.policy
         try:
-            if not context.principal:  # otherwise the calls have logged in, and the pipeline authorizes each
+            # If there is a principal, the calls have logged in already, and the pipeline will authorize each call.
+            if not context.principal:
                 await self._enforce_policy(method.policy, context)
             await self._check_leader_and_cluster_id(context)
         except ApiError as error:
@@ -135,6 +146,7 @@ class AuthInterceptor(Service):
             await method.group_handler(requests, context)
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
+        """Check and run a stream. The login is checked again for each request, and root's role for each response."""
         assert method.stream_handler is not None
         needs_root = method.policy is Policy.ROOT
         context.audit = partial(self._record, method)
@@ -224,6 +236,7 @@ class AuthInterceptor(Service):
             raise PermissionDenied
 
     def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:
+        """Write an audit record. `outcome` is "ok", "started", "unknown" or the message of an error."""
         event: Event = "denied" if outcome in ACCESS_DENIED_MESSAGES else "admin"
         if event == "admin" and isinstance(request, _POLLS):
             poll = (method.name, context.principal, outcome)
@@ -237,7 +250,8 @@ class AuthInterceptor(Service):
             if not auth.is_enabled:
                 return
             event = "login" if outcome == "ok" else "login_failed"
-            user = request.name if request.name in auth.users else ""  # it may be a password typed as the name
+            # An unknown name is not recorded, because it may be a password that was typed in the wrong place.
+            user = request.name if request.name in auth.users else ""
             request = None
 
         caller = context.caller

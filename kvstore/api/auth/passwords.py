@@ -1,4 +1,4 @@
-"""Password hashing with Argon2id, at a bounded cost to the node.
+"""Password hashing with Argon2id for `AuthService`, at a bounded cost to the node.
 
 One thread computes one hash at a time, and after a wrong password it sleeps for the CPU time that the hash took. A
 flood of guesses therefore takes at most half a core and the memory of one hash.
@@ -55,16 +55,18 @@ class PasswordChecker:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
         self._waiting: dict[str, dict[_Login, None]] = {}  # an ordered set for each host; the first host is served next
         self._running: _Login | None = None  # the login that may use the thread now
-        self._failures: WeakKeyDictionary[Account, int] = WeakKeyDictionary()
+        self._failures: WeakKeyDictionary[Account, int] = WeakKeyDictionary()  # wrong passwords, by connection
         # etcd's clients log in again for every stream, so correct passwords are remembered, as keyed digests.
         self._digest_key = secrets.token_bytes()
-        self._verified: set[tuple[str | None, bytes]] = set()
+        self._verified: set[tuple[str | None, bytes]] = set()  # (stored hash, digest of the password that matched)
 
     @asynccontextmanager
     async def wait_in_queue(
         self, account: Account, user: str, *, needs_thread: Callable[[], bool] = lambda: True
     ) -> AsyncIterator[bool]:
-        """Wait for a turn to call `hash` or `verify` for `user`. The memory limit of accounts bounds the queue.
+        """Wait for a turn to call `hash` or `verify` for `user`.
+
+        The queue needs no limit of its own, because each waiting call counts against the memory limit for callers.
 
         Yields:
             Whether the caller may use the thread. If `needs_thread` returns False when the turn comes, this is False,
@@ -143,6 +145,7 @@ class PasswordChecker:
         return is_correct
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
+        """Do the work of `verify`, in the hashing thread."""
         started_s = time.thread_time()
         if password_hash:
             with suppress(VerificationError):

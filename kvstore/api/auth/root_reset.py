@@ -31,13 +31,14 @@ def schedule_root_password_reset(data_dir: Path, password: str) -> None:
     Raises:
         OSError: If the directory is not writable.
     """
-    scratch = data_dir / f"{_FILE_NAME}.tmp"
-    scratch.unlink(missing_ok=True)
-    with scratch.open("x") as file:  # under sudo, never follow a symlink that the node's account has planted
+    temporary_path = data_dir / f"{_FILE_NAME}.tmp"
+    temporary_path.unlink(missing_ok=True)
+    # Mode "x" refuses an existing path. So under sudo, this never follows a symlink planted by the node's OS user.
+    with temporary_path.open("x") as file:
         file.write(hash_password(password))
-        if os.geteuid() == 0:  # the node usually runs under another account
+        if os.geteuid() == 0:  # the node usually runs as another OS user, which must be able to read the file
             os.fchown(file.fileno(), data_dir.stat().st_uid, -1)
-    scratch.replace(data_dir / _FILE_NAME)
+    temporary_path.replace(data_dir / _FILE_NAME)
 
 
 async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: AuditLog) -> None:

@@ -24,8 +24,9 @@ from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.errors import RequestTooLarge
 from kvstore.state.permissions import ROOT_GRANT
 
-REQUEST_BYTES_MAX: Final = 16 << 10
+REQUEST_BYTES_MAX: Final = 16 << 10  # for logins, and for changes to users and roles
 
+# For each type of request, the name of the field of `AuthCommand` that holds it.
 _COMMAND_FIELDS: Final = {field.message_type: field.name for field in AuthCommand.DESCRIPTOR.fields}
 _LOGIN_FAILED: Final = Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 
@@ -57,19 +58,20 @@ class AuthService(Pipeline):
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
         """Return the user whose password matches, or raise `ApiError`.
 
-        A match on stale state is enough: if the password has changed, the state machine refuses to store the token.
-        Only a refusal needs a read index, so correct logins do not hold the queue for a round trip each.
+        The password is first checked against the local state, which may be stale. A match there is enough: if the
+        password has changed, the state machine refuses to store the token. Only after a mismatch does the node wait for
+        a read index and check again. So correct logins do not hold up the queue for a round trip each.
         """
         auth = self._backend.store.auth
-        known = auth.users.get(request.name) if auth.is_enabled else None
+        known_user = auth.users.get(request.name) if auth.is_enabled else None
 
         def needs_thread() -> bool:
-            return known is None or not self._passwords.is_remembered(known.password_hash, request.password)
+            return known_user is None or not self._passwords.is_remembered(known_user.password_hash, request.password)
 
         # Wait for the password thread first, so that a flood of logins causes no flood of ReadIndex requests.
         async with self._passwords.wait_in_queue(context.account, request.name, needs_thread=needs_thread) as has_turn:
-            if known is not None and not has_turn:
-                return known
+            if known_user is not None and not has_turn:  # the password is remembered as correct
+                return known_user
 
             checked_hashes: set[str | None] = set()
             for is_current in (False, True):
@@ -96,9 +98,9 @@ class AuthService(Pipeline):
         field_name = _COMMAND_FIELDS[request.DESCRIPTOR]
         command = AuthCommand(**{field_name: request})
         # The state machine answers every auth command with an AuthStatusResponse, of which only the header is used.
-        applied = await self.write_one(command, context)
+        result = await self.write_one(command, context)
         response_class = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))
-        response: Message = response_class(header=applied.header)
+        response: Message = response_class(header=result.header)
         return response
 
     async def _hash_password(
@@ -123,7 +125,7 @@ class AuthService(Pipeline):
         return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
 
     async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
-        """Return a user's roles, to root or to that user."""
+        """Return a user's roles. Only root and that user may ask."""
         return await self._query(
             lambda auth: rpc.AuthUserGetResponse(roles=auth.user(request.name).roles),
             context,
@@ -135,7 +137,7 @@ class AuthService(Pipeline):
         return await self._query(lambda auth: rpc.AuthUserListResponse(users=sorted(auth.users)), context)
 
     async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
-        """Return a role's permissions, to root or to a user that has the role."""
+        """Return a role's permissions. Only root and the users that have the role may ask."""
 
         def describe(auth: Auth) -> rpc.AuthRoleGetResponse:
             grants = auth.role(request.role)
@@ -158,7 +160,10 @@ class AuthService(Pipeline):
         *,
         is_own: Callable[[User], bool] = lambda _caller: False,
     ) -> ResponseT:
-        """Answer with a linearizable read of the users and roles, to root or to a caller for whom `is_own` holds."""
+        """Return the response that `describe` builds from a linearizable read of the users and roles.
+
+        The caller must be root, unless `is_own` says that the query is about the caller's own user or role.
+        """
 
         def check() -> None:
             auth = self._backend.store.auth

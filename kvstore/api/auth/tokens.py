@@ -3,8 +3,10 @@
 Like etcd's simple tokens, they expire only when unused. A new token is valid for twice the TTL. When it is used with
 less than one TTL left, the node replicates a later expiry time.
 
-A token has the form `<secret>.<applied_end>`, with the issuing node's `applied_end`. A node that does not know the
-token can therefore tell whether its own state is merely behind.
+A token has the form `<secret>.<applied_end>`, such as `9f86...2f01.1042`, where the number is the issuing node's
+`applied_end`. A node that does not know the token can therefore tell whether its own state may merely be behind.
+
+`AuthService` issues a token at each login, and `AuthInterceptor` validates the tokens that calls present.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ class TokenProvider(Pipeline):
     def __init__(self, backend: Backend, *, ttl_s: int) -> None:
         super().__init__(backend)
         self._ttl_s = ttl_s
-        self._renewals: dict[str, asyncio.Task[None]] = {}
+        self._renewals: dict[str, asyncio.Task[None]] = {}  # the renewals in progress, by the token's digest
 
     async def issue(self, context: Context) -> str:
         """Replicate a new token for the context's principal and return it, or raise `ApiError`."""
@@ -46,15 +48,15 @@ class TokenProvider(Pipeline):
         """Return the token's principal and keep the token alive, or return None if it is not valid on this node."""
         secret, _, _ = token.partition(".")
         digest = _digest(secret)
-        found = self._backend.store.auth.tokens.get(digest)
-        if found is None:
+        stored_token = self._backend.store.auth.tokens.get(digest)
+        if stored_token is None:
             return None
-        remaining_s = found.expires_at_s - time.time()
+        remaining_s = stored_token.expires_at_s - time.time()
         if remaining_s <= 0:
             return None
         if remaining_s < self._ttl_s and digest not in self._renewals:
-            self._renewals[digest] = asyncio.create_task(self._renew(digest, found.principal))
-        return found.principal
+            self._renewals[digest] = asyncio.create_task(self._renew(digest, stored_token.principal))
+        return stored_token.principal
 
     def is_newer_than_local_state(self, token: str) -> bool:
         """Return whether the token claims to be newer than this node's state."""
@@ -67,6 +69,7 @@ class TokenProvider(Pipeline):
         del self._renewals[digest]
 
     async def _store(self, digest: str, context: Context) -> None:
+        """Replicate a token's digest, with an expiry time two TTLs from now."""
         now_s = math.floor(time.time())
         token = StoreToken(token_hash=bytes.fromhex(digest), now_s=now_s, expires_at_s=now_s + 2 * self._ttl_s)
         await self.write_one(AuthCommand(store_token=token), context)

@@ -1,7 +1,9 @@
-"""What gRPC and JSON calls have in common: admission, parsing, error mapping and metrics.
+"""The steps that gRPC and JSON calls share: admission, parsing, error mapping and metrics.
 
-A call is authenticated first, and then waits until its connection may use more memory. Only then is its request
-decompressed and parsed.
+`GrpcConnection` and `HttpConnection` take these steps through the one `Dispatcher` of their `Frontend`.
+
+To *admit* a call is to authenticate it, and then to wait until its connection may use more memory. Only then is the
+request decompressed and parsed, because a small request can take far more memory once parsed.
 """
 
 import asyncio
@@ -36,15 +38,21 @@ REQUEST_COPIES: Final = 3
 """How many copies of a request are in memory: the received bytes, the parsed message, and the log entry."""
 
 _TINY_BYTES: Final = 64  # a request up to this size is parsed without counting its items or estimating its memory
+
 # The most list items, such as compares and operations, that are parsed in one request. It is above the limit on
 # operations, so that a request slightly over that limit gets validation's detailed error.
 _ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4
 _ITEM_BYTES_MIN: Final = 5  # the smallest encoding of a compare or an operation that has a key
+
+# Two bounds from which `Dispatcher.parse` estimates the memory of a parsed request.
 _PARSED_BYTES_PER_S: Final = 4 << 30  # the highest rate at which protobuf's parser allocates memory
 _PARSED_PER_BYTE_MAX: Final = 100  # the most bytes of memory that one encoded byte takes after parsing
 
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
-"""Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
+"""The largest gRPC message that is accepted by default.
+
+It is above the request limit, so that a slightly oversized request gets etcd's "request is too large" error.
+"""
 
 READ_ONLY_PATHS: Final = (
     PATHS["KV/Range"],
@@ -65,7 +73,7 @@ Only the error's text depends on this list, so it need not be complete.
 
 
 class Dispatcher:
-    """The methods and counters that all connections of a `Frontend` share."""
+    """Finds, admits, parses and runs calls. It holds the methods and counters that all connections share."""
 
     def __init__(
         self,
@@ -77,15 +85,19 @@ class Dispatcher:
         # A lower request limit does not lower the message limit, because kvclient puts many requests into one message.
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
         self._on_corruption = on_corruption
+
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
-        self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
+        self.fallback: Callable[[str], Method] | None = None  # while the API is suspended, makes a method that refuses
         self.authenticator: Authenticator | None = None
         self.open_groups: dict[object, Any] = {}  # the `CallGroup` objects that further unary calls may still join
+
         self.requests_in_flight = 0
         self.streams = 0
         self.loop = asyncio.get_running_loop()  # cached, because the lookup is a system call before Python 3.12
+        # Completes when the server begins to shut down.
         self.stopping: asyncio.Future[None] = self.loop.create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
+
         self.metrics = metrics
         self.bytes_received = 0
         self.bytes_sent = 0
@@ -107,7 +119,7 @@ class Dispatcher:
         return True
 
     def starts_early(self, headers: RequestHeaders) -> bool:
-        """Return whether a call can fail before its first message, and so must be started without one."""
+        """Return whether a call can fail before its first message, and so must start even if no message arrives."""
         method = self.methods.get(headers.path)
         if method is None or not method.ends_without_leader:
             return False
@@ -128,7 +140,8 @@ class Dispatcher:
         Returns:
             The request, its encoded size in bytes, and an estimate of the additional bytes that its objects take.
         """
-        # The streams of a closed connection run until their cancellation reaches them, and nothing counts their memory.
+        # Nothing counts the memory of a closed connection, yet its streams run until their cancellation reaches them.
+        # So they must not parse any more requests.
         if account.is_closed and not account.is_exempt:
             raise ApiError(Code.UNAVAILABLE, "kvstore: the connection is closed")
 
@@ -144,6 +157,7 @@ class Dispatcher:
         try:
             if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
                 return method.request_class.FromString(data), size, 0
+            # A message of the session stream holds many requests, so its limit grows with its size.
             items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.is_multiplexed else _ITEMS_MAX
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
                 raise TooManyOperations
@@ -209,13 +223,13 @@ class Dispatcher:
 
 
 def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Account) -> bool:
-    """Return whether the node is short of memory, and the request could take much of it once parsed."""
+    """Return whether the node is short of memory, and parsing the request could take a lot more memory."""
     if account.can_parse_large_request():
         return False
     if type(data) is Compressed:
         try:
             data = data.inflate(encoding, bytes_max=ANONYMOUS_MESSAGE_BYTES_MAX)
-        except CallRejected:
+        except CallRejected:  # the request is too large for this trial, or invalid
             return True
     expansion = REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX
     parsed_bytes = expansion * len(data)

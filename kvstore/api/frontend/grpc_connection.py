@@ -1,8 +1,10 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
+The listener creates a `GrpcConnection` for each client that speaks HTTP/2.
+
 A unary call that arrives complete joins a group (`kvstore.api.frontend.unary`). All other calls are handled as
 streams, with backpressure in both directions: unconsumed requests keep the client's flow-control window closed, and
-unread responses block the handler.
+unread responses block the handler. A client *half-closes* a stream to say that it will send no more requests.
 """
 
 import asyncio
@@ -47,9 +49,13 @@ A connection is closed if two checks in a row find the same incomplete preface, 
 """
 ANONYMOUS_CHECK_S: Final = 10.0
 """The interval between stall checks before login. Every open call then counts as incomplete, except a public stream."""
+
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # approximate memory of a queued message, without its data
-_SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
+# If `Dispatcher.starts_early` holds, a stream without a message starts after this delay. The delay lets a first
+# message that is on its way arrive; `_start_stream` says why that matters.
+_SILENT_STREAM_START_S: Final = 1.0
 _STREAM_BYTES: Final = 6 << 10  # approximate memory of a stream's generators and buffers
+
 _GO_RETRYABLE_MESSAGE: Final = "there is no connection available"
 """The exact text after which etcd's Go client repeats a write on its next endpoint (`isSafeRetryMutableRPC`).
 
@@ -77,12 +83,13 @@ class _StreamCall(StreamWriter):
         self._messages: deque[bytes] = deque()
         self._dispatcher = dispatcher
         self._account = account
-        # The connection counts the received bytes. This adds the queued messages' overhead and the parsed request.
+        # The connection counts the received bytes. This reservation adds the queued messages' overhead and the parsed
+        # request.
         self._requests = Reservation(account)
         self.parsed_bytes = 0  # the estimated memory of the latest parsed request
         self._half_closed = False
         self._is_closed = False
-        self._waiter: asyncio.Future[None] | None = None
+        self._waiter: asyncio.Future[None] | None = None  # the handler waits on this for the next message
 
     def add_message(self, message: bytes) -> None:
         if not self._half_closed:
@@ -147,7 +154,8 @@ class _StreamCall(StreamWriter):
             async for response in responses:
                 if isinstance(response, Message):
                     encoded = response.SerializeToString()
-                    with closing(Reservation(self._account, 2 * len(encoded))):  # the connection counts only its copy
+                    # Charge for the message and its encoding. The connection counts only the copy in its own buffer.
+                    with closing(Reservation(self._account, 2 * len(encoded))):
                         await self.send(encoded)
                     del encoded
                 else:
@@ -176,9 +184,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         super().__init__(http2, on_closed)
         self._dispatcher = dispatcher
         self.handlers: dict[int, asyncio.Task[None] | CallGroup] = {}
-        self._cancelled: set[asyncio.Task[None]] = set()
+        self._cancelled: set[asyncio.Task[None]] = set()  # cancelled handlers that have not ended yet
         self._last_request_at = 0.0
-        self._identified_stream_id = 0
+        self._identified_stream_id = 0  # the latest call whose headers were tried for a login, or 0
         self._stall_timer: asyncio.TimerHandle | None = None
 
     def idle_since(self) -> float | None:
@@ -227,7 +235,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 case UnaryCallReceived():  # capturing the fields in the pattern is slower
                     stream_id, headers, message = event
                     held_bytes = len(message) + CALL_BYTES
-                    if group is None or group.is_full or group.headers is not headers:  # equal headers are one object
+                    # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
+                    if group is None or group.is_full or group.headers is not headers:
                         group = self._open_group(headers, message, is_alone=len(events) == 1)
                         if self.handlers:  # the group's task may move to a shared account, which counts no memory
                             held_bytes += TASK_BYTES
@@ -266,8 +275,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """
         uploads = self._calls.missing_bytes
         size = sum(uploads.values())
-        refusable = list(uploads)[1:]  # the oldest request is never refused
-        for stream_id in reversed(refusable):
+        refusable_ids = list(uploads)[1:]  # the oldest request is never refused
+        for stream_id in reversed(refusable_ids):
             if self.account.is_anonymous or self._scheduled.can_expect(size):
                 break
             if self._calls.streams[stream_id].awaits_first_message:
@@ -299,6 +308,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._stall_timer = self._loop.call_later(delay_s, self._check_stalled, incomplete)
 
     def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
+        """Close the connection if something has stayed incomplete since the last check. Otherwise check again later."""
         if self.account.is_anonymous:  # try again: the node may have been starting, or not have known the token yet
             self._identified_stream_id = 0
             self._identify_by_newest_call()
@@ -306,8 +316,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         is_reading = not (self._is_write_buffer_full or self._scheduled.is_waiting_for_memory)
         incomplete = self._connection.partly_received() if is_reading else set()
         if self.account.is_anonymous:
-            public = {key for key, call in self._streams.items() if call.method and call.method.stream_handler}
-            incomplete |= self._calls.streams.keys() - public
+            public_ids = {key for key, call in self._streams.items() if call.method and call.method.stream_handler}
+            incomplete |= self._calls.streams.keys() - public_ids
             if self._is_write_buffer_full:
                 incomplete.add("unread responses")
 
@@ -326,6 +336,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
+        """Cancel the handlers of calls. A group's task is cancelled only when none of its calls is awaited any more."""
         for stream_id in stream_ids:
             task = self.handlers.pop(stream_id, None)
             if isinstance(task, CallGroup):
@@ -342,7 +353,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Return the group for a complete call to join, or None if the call's method is unknown or streaming.
 
         Applications tend to have many connections with one small call each. Such calls share a group across all
-        connections of their caller. `is_alone` says that the call was the only event in the bytes just received.
+        connections of their caller. `is_alone` is True if the call was the only event in the bytes just received.
         """
         dispatcher = self._dispatcher
         account = self.account

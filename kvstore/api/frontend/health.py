@@ -1,4 +1,4 @@
-"""The standard gRPC health service, `grpc.health.v1.Health`.
+"""The standard gRPC health service, `grpc.health.v1.Health`. `Frontend` serves it and sets its status.
 
 grpcio-health-checking's asyncio servicer is not used: its status can only be set from a coroutine, and when one of two
 watchers of a service disconnects, the other stops receiving updates.
@@ -75,5 +75,6 @@ class HealthService:
         return _Status(status=_Status.SERVING if is_serving else _Status.NOT_SERVING)
 
     def _notify(self) -> None:
+        """Wake all watchers. The event is replaced instead of cleared, so that a busy watcher still finds it set."""
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()

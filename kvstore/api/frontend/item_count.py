@@ -1,8 +1,11 @@
-"""Counts the items of an encoded request, so that a request with too many items can be refused before it is parsed.
+"""Counts the items of an encoded request, so that `Dispatcher.parse` can refuse too many before it parses them.
+
+An *item* is a message in a list, such as one compare or operation of a transaction.
 
 Protobuf's parser cannot be paused, and turns an item of two bytes into an object of 150 bytes. This module uses the
-parser only to split one level of a request into byte strings, which is several times cheaper. It splits the next level
-only if the count is still within the limit.
+parser only to *split* one level of a request into byte strings, which is several times cheaper. Splitting works because
+a nested message is encoded like a `bytes` field. For example, a transaction with three compares (field 1) splits into
+three byte strings in `f1`. The next level is split only if the count is still within the limit.
 """
 
 from typing import Any, Final
@@ -11,7 +14,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
-_FIELD_NUMBER_MAX: Final = 63
+_FIELD_NUMBER_MAX: Final = 63  # the highest field number that can be split
 _SPLIT_ITEMS: Final = 64  # a split costs about as much as parsing this many items
 _DEPTH_MAX: Final = 40  # more than the deepest valid transaction needs
 
@@ -52,7 +55,7 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
     items = 0
     pending = [(descriptor, data, 1, 0)]  # (message type, concatenated messages, number of messages, depth)
     while pending:
-        descriptor, data, parents, depth = pending.pop()
+        descriptor, data, parent_count, depth = pending.pop()
         parts = _Splitter.FromString(data)
         for field in descriptor.fields:
             if field.message_type is None:
@@ -60,8 +63,9 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
             values = getattr(parts, f"f{field.number}")
             if not values:
                 continue
-            # A singular field can also occur any number of times, and each may become a new object.
-            counted_with_parents = 0 if is_repeated(field) else parents
+            # A singular field normally occurs once in each parent message, and those occurrences are not counted. But
+            # an encoding may repeat the field any number of times, and each repetition may become a new object.
+            counted_with_parents = 0 if is_repeated(field) else parent_count
             items += _SPLIT_ITEMS + max(0, len(values) - counted_with_parents)
             if items > items_max or depth == _DEPTH_MAX:
                 return True

@@ -1,6 +1,10 @@
 """The client-facing server: accepts connections, detects their protocol and shuts down gracefully.
 
-gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 preface is not a valid HTTP/1.1 request.
+The server creates one `Frontend`, and tells it through `set_state` whether to serve or refuse calls.
+
+gRPC and HTTP/1.1 share one port, with or without TLS. A connection's first bytes tell them apart, because the HTTP/2
+preface is not a valid HTTP/1.1 request. Reading those bytes is called *sniffing*.
+
 A *probe* is an HTTP request from a monitoring system, such as a health check.
 """
 
@@ -27,9 +31,13 @@ from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.limits import REQUEST_BYTES_MAX
 
-SNIFF_TIMEOUT_S: Final = 60.0  # a client that opens thousands of connections at once is slow to use them
+# The time for a connection's first bytes. It is long, because a client that opens thousands of connections at once is
+# slow to use them.
+SNIFF_TIMEOUT_S: Final = 60.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
-_SHED_INTERVAL_S: Final = 0.003  # about the time that a busy node needs to take on one more client
+
+# `shed_clients` sends one client away per interval. A busy node needs about this long to take on one more client.
+_SHED_INTERVAL_S: Final = 0.003
 _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
 # waits longer on an overloaded machine.
@@ -117,19 +125,19 @@ class _ProtocolSniffer(asyncio.Protocol):
         if is_http2 and connections.refuses_grpc:
             transport.abort()
             return
-        make = self._make_grpc if is_http2 else self._make_http
+        make_connection = self._make_grpc if is_http2 else self._make_http
 
         def on_closed() -> None:
             connections.clients.pop(client, None)
             self._release()
 
-        client = make(on_closed)
+        client = make_connection(on_closed)
         self._stop_sniffing()
         connections.clients[client] = None
         transport.set_protocol(client)
         client.connection_made(transport)
-        first, self._buffer = self._buffer, b""
-        client.data_received(first)
+        first_bytes, self._buffer = self._buffer, b""
+        client.data_received(first_bytes)
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._stop_sniffing()
@@ -149,7 +157,10 @@ class _ProtocolSniffer(asyncio.Protocol):
 
 
 class _Refusal(NamedTuple):
-    """Rejects a call to a suspended API, before its request is parsed."""
+    """Rejects a call while the `ServingState` has a refusal.
+
+    It acts as the method's `Authenticator` too, so that the call is rejected before its request is parsed.
+    """
 
     reason: str
     is_starting: bool
@@ -254,7 +265,7 @@ class Frontend:
         return self._dispatcher.streams
 
     def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
-        """Bind `HOST:PORT` before `start`, and return the port. Port 0 picks a free one.
+        """Bind `HOST:PORT` before `start`, and return the port. Port 0 picks a free port.
 
         With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its
         connections must use TLS.
@@ -302,6 +313,7 @@ class Frontend:
             self.end_calls()
 
     def _route_calls(self) -> None:
+        """Give the dispatcher the methods for the current state. Health and reflection are served in every state."""
         dispatcher = self._dispatcher
         reason = self._state.refusal
         is_starting = self._state.is_starting
@@ -318,8 +330,9 @@ class Frontend:
         If thousands of clients left at once, they would queue at the other nodes, unable to renew their leases. The
         newest clients go last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
-        Return early once `is_futile` says that no other node will serve the clients. Otherwise the clients that have
-        already left would lose their leases, because this node keeps the lease clock going.
+        Return early once `is_futile` says that no other node will serve the clients. Going on would make the clients
+        that have already left lose their leases: they could not renew anywhere, while this node keeps the lease clock
+        running.
         """
         self._health.close()
         await self._listener.stop_accepting()

@@ -1,7 +1,8 @@
 """gRPC server reflection, for tools such as grpcurl.
 
-The generated messages and services are in the package `kvproto.etcd`. Reflection therefore uses a separate descriptor
-pool, in which they are moved to etcd's packages.
+Our generated messages and services are in the protobuf package `kvproto.etcd`, but clients call them by etcd's names.
+Reflection therefore uses a separate descriptor pool, with copies that are moved to etcd's packages. For example,
+`kvproto.etcd.PutRequest` becomes `etcdserverpb.PutRequest`.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -34,6 +35,7 @@ def reflection_method(methods: Collection[Method]) -> Method:
 
 
 def _pool() -> DescriptorPool:
+    """Return a pool with the standard services, kvstore's own files, and the renamed copies of etcd's files."""
     pool = DescriptorPool()
     for module in (health_pb2, reflection_pb2, rpc_pb2, command_pb2, *OWN_PACKAGES.values()):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
@@ -57,6 +59,7 @@ def _etcd_file(package: str, original: FileDescriptor) -> FileDescriptorProto:
 
 
 def _rename_types(messages: Iterable[DescriptorProto]) -> None:
+    """Make the fields of `messages`, and of their nested messages, refer to types by etcd's names."""
     for message in messages:
         for field in message.field:
             if field.type_name:
@@ -65,7 +68,7 @@ def _rename_types(messages: Iterable[DescriptorProto]) -> None:
 
 
 def _type_names(package: str, types: Iterable[Descriptor | EnumDescriptor]) -> Iterator[tuple[str, str]]:
-    """Yield the name in `kvproto.etcd` and the name in etcd's `package` of each type, including nested types."""
+    """Yield (name in `kvproto.etcd`, name in etcd's `package`) for each type, including nested types."""
     for descriptor in types:
         local_name = descriptor.full_name.removeprefix(f"{descriptor.file.package}.")
         yield f".{descriptor.full_name}", f".{package}.{local_name}"
@@ -79,6 +82,7 @@ def _all_type_names() -> Iterator[tuple[str, str]]:
         yield from _type_names(package, module.DESCRIPTOR.enum_types_by_name.values())
 
 
+# These tables map the name of each generated file or type to the name of its copy.
 _FILE_NAMES: Final = {
     module.DESCRIPTOR.name: f"{package}/{module.DESCRIPTOR.name.rpartition('/')[2]}"
     for package, module in ETCD_PACKAGES.items()

@@ -1,8 +1,11 @@
-"""Unary gRPC calls that have arrived complete. Each joins a group, whose task decodes them and encodes their answers.
+"""Serves unary gRPC calls in groups. `GrpcConnection` adds each call to a group if its request has arrived complete.
 
-A task, a deadline and a wake-up per call would cost more than a small request, so calls share them. A *group* is the
-calls with equal headers that arrive before the group's task starts; often there is only one. A call that would hold up
-the others moves to a group of its own. A cancelled call may still be executed, unless its whole group is cancelled.
+A task, a deadline and a wake-up per call would cost more than a small request, so calls share them. A *group* consists
+of the calls with equal headers that arrive before the group's task starts; often that is a single call. The task
+decodes the requests, runs the handler and encodes the answers.
+
+A call that would hold up the others moves to a group of its own. A cancelled call may still be executed, unless its
+whole group is cancelled.
 """
 
 import asyncio
@@ -47,7 +50,8 @@ class Call(Request[Message]):
     Attributes:
         data: The request as it arrived.
         message: The decoded request. None before the group has decoded it, and after the call has finished.
-        held_bytes: The memory that the connection is charged until the group releases the call, even a cancelled one.
+        held_bytes: The memory that the connection is charged for the call. Cancelling the call does not end the charge;
+            only `CallGroup.finish` does.
     """
 
     __slots__ = ("connection", "data", "group", "held_bytes", "message", "size_bytes", "stream_id")
@@ -102,14 +106,16 @@ class CallGroup:
         self._is_shared = False  # whether it has calls of several connections
         self._has_started = False
         self._remaining_steps: RemainingSteps | None = None  # for a call that left its group midway
+
         self._dispatcher = dispatcher
         self._method = method
         self._key = key
+
         self._calls: dict[Call, None] = {}  # an ordered set of the unanswered calls
         self._awaited_count = 0  # the number of unanswered calls that have not been cancelled
         self._received_bytes = 0
         self._succeeded_count = 0  # since the last flush
-        self._unflushed: dict[_Connection, None] = {}
+        self._unflushed: dict[_Connection, None] = {}  # an ordered set of the connections with responses to write
         self._measurement: Measurement | None = None
         self._task: asyncio.Task[None] | None = connection.account.spawn(self._run())
 
@@ -159,6 +165,7 @@ class CallGroup:
         return self._task
 
     async def _run(self) -> None:
+        """Admit, decode and serve the group's calls. Every call has been released when this ends."""
         dispatcher = self._dispatcher
         method = self._method
         context = self.context
@@ -168,6 +175,8 @@ class CallGroup:
         self._has_started = True
         self.has_single_call = len(arrived) == 1
 
+        # `open_to` has authenticated a shared group. A group that already has a measurement was made by `separate`, for
+        # a call that was admitted in its first group.
         is_admitted = self._is_shared or self._measurement is not None
         if self._measurement is None:
             self._measurement = dispatcher.metrics.measure(method.path, context, len(arrived))
@@ -201,10 +210,11 @@ class CallGroup:
                 measurement.end(measurement.pending, Code.CANCELLED)
 
     async def _decode(self, arrived: deque[Call]) -> list[Call]:
-        """Take and decode the calls for which there is memory, and return those that stay in the group."""
+        """Take and decode calls from `arrived` while there is memory. Return the calls that stay in the group."""
         method = self._method
         account = self.context.account
-        # Most requests are small and have only scalars. Parsing such a plain request needs no memory or time checks.
+        # Most requests are *plain*: small, uncompressed and with only scalar fields. Parsing them needs no checks of
+        # memory or time. A limit of -1 means that no request of this method is plain.
         plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
         calls: list[Call] = []
         size_bytes = 0
@@ -218,7 +228,7 @@ class CallGroup:
                 if self._is_shared and call.holds_up_others:
                     self.separate(call)
                     continue
-                if calls:  # serving them frees memory
+                if calls:  # first serve the calls that are already decoded, which frees memory
                     arrived.appendleft(call)
                     break
                 await account.wait_until(account.can_parse_large_request, blocks_input=True)
@@ -273,20 +283,20 @@ class CallGroup:
         del self._calls[call]
         self._awaited_count -= 1
         self._dispatcher.requests_in_flight -= 1
-        own = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
-        own.context.principal = self.context.principal
-        own.context.user = self.context.user
-        own.context.policy = self.context.policy
-        own.context.audit = self.context.audit
-        own._remaining_steps = steps
-        own._measurement = self._measurement.take_one(own.context)
-        own.add(call)
+        new_group = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
+        new_group.context.principal = self.context.principal
+        new_group.context.user = self.context.user
+        new_group.context.policy = self.context.policy
+        new_group.context.audit = self.context.audit
+        new_group._remaining_steps = steps
+        new_group._measurement = self._measurement.take_one(new_group.context)
+        new_group.add(call)
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> None:
         """Release a call, with its encoded response, its error, or None if it was cancelled."""
         del self._calls[call]
         self._dispatcher.requests_in_flight -= 1
-        # Lists of the group's calls may outlive this call.
+        # Free the request now, because a handler's list of calls may keep this object alive.
         call.data = b""
         call.message = None
         was_awaited = call.connection.finish(call, response)  # this can cancel other calls
@@ -303,12 +313,14 @@ class CallGroup:
             self._succeeded_count += 1
 
     def _fail(self, error: ApiError) -> None:
+        """Answer all unanswered calls with `error`."""
         for index, call in enumerate(list(self._calls)):
             if index:  # the code that raised a denial has already written the first call's record
                 call.audit(error.message)
             self.finish(call, error)
 
     def _flush(self) -> None:
+        """Write the successful responses to their sockets, and count them in the metrics."""
         if self._unflushed:
             assert self._measurement is not None
             for connection in self._unflushed:

@@ -1,6 +1,10 @@
 """Decodes the reads of a session stream for the pipeline, and encodes their answers.
 
-The client gives each read a `read_id`, by which it recognizes the response.
+A message from the client has two kinds of reads. `reads` are ranges and read-only transactions. `gets` are reads of
+single keys, in a cheaper encoding as parallel lists. The client gives every read or get a `read_id`, by which it
+recognizes the response.
+
+`kvstore.api.session.stream` passes each such message to `SessionReads.start`.
 """
 
 import asyncio
@@ -24,7 +28,7 @@ from kvstore.state.results import Rejection
 _REQUEST_BYTES_MAX: Final = 32 << 20
 """A stream receives no more requests while its messages with unfinished reads exceed this total size."""
 _READ_BYTES: Final = 512  # approximate memory of a parsed read
-_GET_BYTES: Final = 128
+_GET_BYTES: Final = 128  # approximate memory of a parsed get
 _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
 
 
@@ -38,7 +42,7 @@ class SessionReads:
         self._metrics = metrics
         self.in_flight = 0  # reads whose response is not in the buffer yet
         self._tasks: dict[asyncio.Task[None], int] = {}  # maps each task to its message's size in bytes
-        self._request_bytes = 0
+        self._request_bytes = 0  # the sum of those sizes
         self.failure: BaseException | None = None
         """The error that must end the stream, because some requests will never be answered."""
 
@@ -79,7 +83,7 @@ class SessionReads:
         context.wait_for_buffer = buffer.wait_for_read_capacity
         measurements = SessionMeasurements(self._metrics, context)
         try:
-            await buffer.wait_for_read_capacity()  # errors take room too
+            await buffer.wait_for_read_capacity()  # wait before validating, because error responses fill the buffer too
             for requests, gets in self._decode(batch, measurements):
                 await self._pipeline.read(requests, context, gets)
         except BaseException as error:
@@ -90,7 +94,10 @@ class SessionReads:
     def _decode(
         self, batch: ClientBatch, measurements: SessionMeasurements
     ) -> Iterator[tuple[list[Request[Message]], Gets | None]]:
-        """Yield the reads and the gets, in several parts if the footprints of transactions would take much memory."""
+        """Yield the batch's reads and gets as arguments for `Pipeline.read`.
+
+        A batch with large transactions comes in several parts, so that their footprints are not all in memory at once.
+        """
         requests: list[Request[Message]] = []
         gets = None
         keys = batch.gets.keys[:]
@@ -121,13 +128,15 @@ class SessionReads:
         yield requests, gets
 
     def complete(self, measurement: Measurement, count: int = 1, code: Code = Code.OK) -> None:
-        """Count reads whose responses are in the buffer."""
+        """Record that `count` reads have ended with `code`, and have their buffered responses sent."""
         measurement.end(count, code)
         self.in_flight -= count
         self.buffer.wake_sender()
 
 
 class _Read(Request[MessageT_co]):
+    """A range or a read-only transaction, whose answer goes into the stream's response buffer."""
+
     def __init__(self, reads: SessionReads, read_id: int, message: MessageT_co, measurement: Measurement) -> None:
         self._reads = reads
         self._read_id = read_id
@@ -149,6 +158,8 @@ class _Read(Request[MessageT_co]):
 
 
 class _Gets(Gets):
+    """The gets of one message. `read_ids` and `keys` are parallel lists."""
+
     def __init__(self, reads: SessionReads, read_ids: list[int], keys: list[bytes], measurement: Measurement) -> None:
         self._reads = reads
         self._read_ids = read_ids
@@ -158,8 +169,8 @@ class _Gets(Gets):
     def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
         buffer = self._reads.buffer
         results = buffer.batch.get_results
-        for read_id, found in zip(self._read_ids, values, strict=False):
-            value, create_revision, mod_revision, version, lease = found
+        for read_id, record in zip(self._read_ids, values, strict=False):
+            value, create_revision, mod_revision, version, lease = record
             results.read_ids.append(read_id)
             results.values.append(value)
             results.create_revisions.append(create_revision)

@@ -23,6 +23,7 @@ UNSENT_READ_BYTES_MAX: Final = 8 << 20
 UNSENT_WRITE_BYTES_MAX: Final = 128 << 20
 """With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
 
+# For each type of response, the name of the field of `WriteResponse` that holds it.
 _RESPONSE_FIELDS: Final = {field.message_type: field.name for field in WriteResponse.DESCRIPTOR.fields}
 _RESPONSE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without keys and values
 
@@ -36,8 +37,8 @@ class ResponseBuffer:
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
         self.read_response_bytes = 0
         self.write_response_bytes = 0
-        self._wakeup = asyncio.Event()
-        self._drained = asyncio.Event()
+        self._wakeup = asyncio.Event()  # wakes the sender
+        self._drained = asyncio.Event()  # wakes the producers that wait for capacity
 
     def wake_sender(self) -> None:
         """Wake the task that sends the responses, and count them against the account."""
@@ -46,19 +47,21 @@ class ResponseBuffer:
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:
-        """Wait for the next call of `wake_sender`, unless there has been one since the last wait."""
+        """Wait for a call of `wake_sender`. Return at once if it has been called since the last wait."""
         await self._wakeup.wait()
         self._wakeup.clear()
 
     def add_read_result(self, read_id: int, response: Message | list[bytes]) -> None:
         """Add the response to a read. The encoded parts of a large range are not copied."""
         if not isinstance(response, list):
-            added = self.batch.reads.add(read_id=read_id)
-            field: Message = added.txn if type(response) is TxnResponse else added.range
+            read_response = self.batch.reads.add(read_id=read_id)
+            field: Message = read_response.txn if type(response) is TxnResponse else read_response.range
             field.CopyFrom(response)
-            self.read_response_bytes += added.ByteSize()
+            self.read_response_bytes += read_response.ByteSize()
             return
 
+        # Encode `ServerBatch(reads=[ReadResponse(read_id, range=response)])` by hand, by putting the tags and lengths
+        # of the enclosing fields before the parts.
         size = sum(map(len, response))
         read_prefix = ReadResponse(read_id=read_id).SerializeToString()
         read_prefix += field_prefix([ReadResponse.RANGE_FIELD_NUMBER], size)
@@ -73,14 +76,14 @@ class ResponseBuffer:
 
     def take(self) -> tuple[ServerBatch, list[bytes]]:
         """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""
-        taken = self.batch, self._encoded_ranges
+        contents = self.batch, self._encoded_ranges
         self.batch = ServerBatch()
         self._encoded_ranges = []
         self.read_response_bytes = 0
         self.write_response_bytes = 0
         self._reservation.set(0)
         self._drained.set()
-        return taken
+        return contents
 
     @property
     def is_full_for_reads(self) -> bool:
@@ -100,7 +103,10 @@ class ResponseBuffer:
             await self._drained.wait()
 
     def add_write_result(self, sequence: int, result: Result, requests: int) -> None:
-        """Add the result of an entry. A successful put without `prev_kv` is reported only by its revision."""
+        """Add the result of a log entry that holds `requests` writes, numbered from `sequence`.
+
+        A successful put without `prev_kv` is reported only by its revision.
+        """
         if type(result) is PutBatchResult and type(result.revisions) is range:  # all succeeded, one after another
             self._add_puts(sequence, result.revisions.start, len(result.revisions))
             return
@@ -111,7 +117,7 @@ class ResponseBuffer:
                 self._add_full_response(number, response)
 
     def _add_puts(self, sequence: int, revision: int, count: int) -> None:
-        """Report `count` puts whose sequence numbers and revisions count up from the given ones."""
+        """Report `count` puts with consecutive sequence numbers and revisions, from `sequence` and `revision` on."""
         batch = self.batch
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)

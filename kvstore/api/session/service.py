@@ -24,7 +24,7 @@ from kvstore.api.metrics import RequestMetrics
 from kvstore.api.pipeline import Pipeline
 from kvstore.api.session.stream import SessionStream
 
-_TOKEN_BYTES: Final = 16
+_TOKEN_BYTES: Final = 16  # the random part of a token, which the user's id follows
 
 
 class SessionService(Pipeline):
@@ -37,8 +37,8 @@ class SessionService(Pipeline):
         self._metrics = metrics or RequestMetrics()
         self._streams: dict[int, SessionStream] = {}  # the newest stream of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
-        """Transient sessions that have ended. A new session replaces one of them, so closing them needs no write."""
-        self._report_due_at = 0.0
+        """Transient sessions that have ended. Opening a new session deletes one of them, so closing needs no write."""
+        self._report_due_at = 0.0  # the earliest loop time of the next `_report_progress`
         backend.progress_listeners.add(self._report_progress)
 
     async def stream(
@@ -52,22 +52,22 @@ class SessionService(Pipeline):
         Raises:
             ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
         """
-        first = await anext(batches, None)
-        if first is None:
+        first_batch = await anext(batches, None)
+        if first_batch is None:
             return
-        has_requests = bool(first.entries or first.reads or first.HasField("gets"))
-        if has_requests or not first.HasField("open"):
+        has_requests = bool(first_batch.entries or first_batch.reads or first_batch.HasField("gets"))
+        if has_requests or not first_batch.HasField("open"):
             raise ApiError(
                 Code.INVALID_ARGUMENT, "kvstore: the first message of a session stream must contain only open"
             )
 
-        if first.open.session:
-            await self._authorize_resume(first.open, context)
-            session = first.open.session
-            token = first.open.token
+        if first_batch.open.session:
+            await self._authorize_resume(first_batch.open, context)
+            session = first_batch.open.session
+            token = first_batch.open.token
         else:
             token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
-            session = await self._open_session(token, context, is_transient=first.open.is_transient)
+            session = await self._open_session(token, context, is_transient=first_batch.open.is_transient)
 
         if session in self._streams:
             self._streams[session].abandon()
@@ -77,22 +77,22 @@ class SessionService(Pipeline):
         self._streams[session] = stream
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
-        unsubscribe = self.leader_monitor.listeners.add(stream.reject_unproposed_writes)
+        remove_leaderless_listener = self.leader_monitor.listeners.add(stream.reject_unproposed_writes)
         remove_health_listener = self._backend.cannot_apply_listeners.add(stream.on_cannot_apply)
 
         try:
             yield stream.first_response(token)
             async for responses in stream.responses():
                 yield responses
-                del responses
-            if first.open.is_transient:
+                del responses  # an idle stream must not keep memory that is no longer charged
+            if first_batch.open.is_transient:
                 self._finished.append(session)
         finally:
             stream.abandon()
             if self._streams.get(session) is stream:
                 del self._streams[session]
             remove_leader_listener()
-            unsubscribe()
+            remove_leaderless_listener()
             remove_health_listener()
             await stream.wait_closed()
 
@@ -126,10 +126,12 @@ class SessionService(Pipeline):
             )
 
     def _user_id(self, context: Context) -> bytes:
+        """Return the calling user's id as it appears at the end of a token, or no bytes if there is no user."""
         user = self._backend.store.auth.user_with_principal(context.principal)
         return b"" if user is None else user.id.to_bytes(8)
 
     def _owns_session(self, request: Open, context: Context) -> bool:
+        """Return whether the user, the cluster id and the token all match the session, in the local state."""
         # A session from before authentication was enabled has no user, and belongs to whoever has its token.
         owner_id = request.token[_TOKEN_BYTES:]
         if self._backend.store.auth.is_enabled and owner_id not in (b"", self._user_id(context)):

@@ -1,5 +1,12 @@
 """One session stream, kvclient's RPC for pipelined requests: decoding, sequence numbers and flow control.
 
+`SessionService` creates a `SessionStream` once the session is open. A reader task decodes the client's messages and
+passes their requests to the pipeline. Answers collect in a `ResponseBuffer`, from which `responses` yields them.
+
+The client sends each write as a log entry with a sequence number. A put batch takes one number for each put. A write is
+*pending* from when it is decoded until its result is in the buffer. It is *submitted* once it has passed the pipeline's
+checks and gone to the replica.
+
 A client that exceeds the in-flight limits loses its stream. While the replica is overloaded, the stream stops reading
 and HTTP/2 flow control blocks the client.
 """
@@ -30,17 +37,19 @@ from kvstore.state.put_batch import count_requests, split_entry, split_result
 from kvstore.state.results import PutBatchResult, Rejection, Result
 from kvstore.state.retry_sessions import result_query
 
+# Limits on one stream's unanswered requests, and on the total size of its unanswered writes.
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 PUT_BATCH_MAX: Final = 512
 """The most puts in one entry. An entry cannot span Paxos slots, and must leave space in its slot for other entries."""
+
 _WRITE_BYTES: Final = 1024  # approximate memory of a pending entry without its keys and values
-_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lease_revoke")
+_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lease_revoke")  # allowed in a session
 _SEQUENCE_LIMIT: Final = 2**63
 
 
 class SessionStream:
-    """Decodes the requests in `batches` for the pipeline, and tracks those in flight."""
+    """Decodes the requests in `batches` for the pipeline, and tracks each request until it is answered."""
 
     def __init__(
         self,
@@ -61,16 +70,19 @@ class SessionStream:
         self._metrics = metrics
         self.buffer = ResponseBuffer(context.account)
         self.reads = SessionReads(pipeline, self.buffer, context, metrics)
-        # These two come from the client's message that is being decoded.
-        self._first_new_sequence = 0
-        self._acknowledged_below = 0
+
+        # These two fields are copied from the client's message that is being decoded.
+        self._first_new_sequence = 0  # a write with a lower sequence number may be a retry
+        self._acknowledged_below = 0  # the client has received the results of all lower sequence numbers
+
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
         self._pending: dict[int, _Write] = {}  # by sequence number
         # With `consensus_s=inf`, the slow-request log attributes a write's whole duration to waiting for consensus.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
+
         self._has_sent_leader_urls = False
-        self._has_progress = False
+        self._has_progress = False  # whether to send the next message even if it has no responses
         self._window = context.account.scheduler.writes
         self._reservation = Reservation(context.account)
         self._reader = context.account.spawn(self._receive(batches))
@@ -111,7 +123,7 @@ class SessionStream:
                 yield batch
             if is_last:
                 return
-            del batch, encoded_ranges, has_responses
+            del batch, encoded_ranges, has_responses  # an idle stream must not keep memory that is no longer charged
 
     def _add_header_and_leader(self, batch: ServerBatch) -> None:
         """Fill in the header. Also name the leader, unless the client has already been sent that leader's URLs."""
@@ -128,7 +140,7 @@ class SessionStream:
         self.buffer.wake_sender()
 
     def report_progress(self) -> None:
-        """Send a message, even one without responses, if the client is waiting for a write."""
+        """If the client is waiting for a write, send it a message, even if there are no responses."""
         if self._pending:
             self._has_progress = True
             self.buffer.wake_sender()
@@ -143,7 +155,7 @@ class SessionStream:
         for write in self._pending.values():
             if write.ticket is not None:
                 self._backend.after_abandoned_writes(partial(self._window.leave, write.ticket, is_applied=False))
-            if write.is_command_withheld:  # a forbidden retry must not avoid its record by hanging up
+            if write.is_command_withheld:  # hanging up must not keep a forbidden retry out of the audit log
                 write.audit(PermissionDenied.message)
             write.measurement.end(write.count, Code.CANCELLED)
         self._pending.clear()
@@ -153,7 +165,7 @@ class SessionStream:
     async def wait_closed(self) -> None:
         """Wait for the tasks of an abandoned stream, and release its memory."""
         await asyncio.gather(self._reader, self.reads.close(), return_exceptions=True)
-        del self._reader  # its error refers to this object
+        del self._reader  # avoids a reference cycle: the reader's exception refers to this object
         self.buffer.take()
 
     def reject_unproposed_writes(self) -> None:
@@ -166,7 +178,10 @@ class SessionStream:
         self.reject(withdrawn, NoLeader())
 
     def on_cannot_apply(self) -> None:
-        """End the stream, so that the client resumes it elsewhere. A new stream here serves only stale reads."""
+        """End the stream, so that the client resumes its session on another node.
+
+        If the client opens a new stream to this node instead, that stream serves only serializable reads.
+        """
         self.reads.failure = CannotApply(self._backend.cannot_apply)
         self.buffer.wake_sender()
 
@@ -192,6 +207,7 @@ class SessionStream:
         self.buffer.wake_sender()
 
     def _count_writes(self) -> None:
+        """Charge the account for the memory of the pending writes."""
         self._reservation.set(2 * self._write_bytes_in_flight + _WRITE_BYTES * len(self._pending))
 
     async def _receive(self, batches: AsyncIterator[ClientBatch]) -> None:
@@ -199,7 +215,7 @@ class SessionStream:
         async for batch in batches:
             if batch.HasField("open"):
                 raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the session stream is already open")
-            if len(batch.entries) > IN_FLIGHT_REQUESTS_MAX:  # before any of them is submitted
+            if len(batch.entries) > IN_FLIGHT_REQUESTS_MAX:  # fail before any of the entries is submitted
                 self._check_in_flight_limits(len(batch.entries))
             if batch.entries:
                 await self.buffer.wait_for_write_capacity()
@@ -210,6 +226,7 @@ class SessionStream:
             del batch  # an idle stream must not keep memory that is no longer charged
 
     async def _decode_writes(self, batch: ClientBatch) -> None:
+        """Make the batch's writes pending, and pass them to the pipeline in parts of about `PART_UNITS`."""
         self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
         self._acknowledged_below = batch.acknowledged_below
         measurements = SessionMeasurements(self._metrics, self._write_context)
@@ -220,7 +237,7 @@ class SessionStream:
             command = entry.WhichOneof("command") or ""
             self._check_protocol(entry, command)
             if entry.sequence in self._pending:
-                continue  # the response to the pending copy answers this one too
+                continue  # a duplicate, which the response to the pending write will answer too
             message = getattr(entry, command)
             write = _Write(self, entry, message, measurements[type(message)])
             self._check_in_flight_limits(write.count, write.size_bytes)
@@ -303,11 +320,11 @@ class SessionStream:
         raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session} {problem}")
 
     def _start_reads(self, batch: ClientBatch) -> None:
-        read_ids = len(batch.gets.read_ids)
-        keys = len(batch.gets.keys)
-        if read_ids != keys:
-            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {keys} keys but {read_ids} read ids")
-        self._check_in_flight_limits(len(batch.reads) + keys)
+        read_id_count = len(batch.gets.read_ids)
+        key_count = len(batch.gets.keys)
+        if read_id_count != key_count:
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {key_count} keys but {read_id_count} read ids")
+        self._check_in_flight_limits(len(batch.reads) + key_count)
         self.reads.start(batch)
 
     def _check_in_flight_limits(self, new_requests: int, new_write_bytes: int = 0) -> None:
@@ -326,8 +343,8 @@ class _Write(Request[Message]):
     """An entry of the stream that has no result yet."""
 
     is_submitted = False
-    is_command_withheld = False
-    ticket: Ticket | None = None  # writes that enter the window together share a ticket, kept by the last one
+    is_command_withheld = False  # see `Request.withhold_command`
+    ticket: Ticket | None = None  # writes that enter the write window together share a ticket; the last write holds it
 
     def __init__(self, stream: SessionStream, entry: Entry, message: Message, measurement: Measurement) -> None:
         self.stream = stream
@@ -355,7 +372,7 @@ class _Write(Request[Message]):
         return self.stream.split(self)
 
     def record(self, result: Result) -> None:
-        """Count the entry's requests by their outcome, and audit the denied ones."""
+        """Count the entry's requests in the metrics by their outcome, and audit each denied request."""
         has_rejected_puts = type(result) is PutBatchResult and result.rejections
         if type(result) is not Rejection and not has_rejected_puts:
             self.measurement.end(self.count)

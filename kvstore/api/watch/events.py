@@ -1,4 +1,4 @@
-"""Building blocks of the hub that matches changes to watches: limits, filters, event encoding, history cache.
+"""Building blocks of `kvstore.api.watch.hub`, which matches changes to watches: limits, filters, encoding and a cache.
 
 Each event is encoded as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated messages,
 so a response is built by joining an encoded header and any number of encoded events.
@@ -29,25 +29,32 @@ class WatchLimits:
 
     control_responses_max: int = 1024
     """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
-    overlapping_ranges_max: int = 64
-    """A watch of a new range is *polled* if the range overlaps this many others that its caller watches.
 
-    A polled watch reads each revision from the history, at its caller's expense.
+    overlapping_ranges_max: int = 64
+    """If a new watch's range overlaps this many other ranges that its caller watches, the hub does not match for it.
+
+    Such a watch is *polled*: it reads each new revision from the history itself, and its caller is charged for that.
     """
+
     response_bytes_max: int = 512 << 10
-    """Soft limit on a response: it ends with the revision that reaches this size."""
+    """Soft limit on the size of a response. The response ends with the revision that reaches this size."""
     fragment_bytes_max: int = 2 << 20
     """Fragment size for watches that enable fragmentation. A fragment always holds at least one event."""
+
     inbox_bytes_max: int = 32 << 20
     """Memory for applied changes that have not been matched to watches yet."""
     feed_bytes_max: int = 32 << 20
     """Memory for matched events that are kept for slow watches."""
     revision_bytes_max: int = 64 << 20
     """A watch is canceled at a revision whose matching events exceed this size, because a revision is sent whole."""
+
     page_rows_max: int = 1000
-    """Soft limit on a *page*: the history that is read at once for watches that are catching up."""
+    """Soft limit on the rows of a *page*: the history that is read at once for watches that are catching up."""
     page_bytes_max: int = 1 << 20
+    """Soft limit on the size of a page."""
     cached_pages_max: int = 8
+    """The number of pages that `HistoryCache` keeps."""
+
     step_matches_max: int = 1000
     """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
     step_responses_max: int = 256
@@ -69,7 +76,7 @@ class Selection(NamedTuple):
         for change in changes:
             if change.key < start or (end is not None and change.key >= end):
                 continue
-            passes_filters = puts if change.version else deletes
+            passes_filters = puts if change.version else deletes  # a deletion has version 0
             if passes_filters:
                 matching.append(change)
         return matching
@@ -85,22 +92,22 @@ def encode_event(change: Change, encoded_prev_kv: bytes) -> bytes:
 
 @dataclass(slots=True)
 class PartialRevision:
-    """The events that one watch has collected from a revision that takes several steps to replay."""
+    """The encoded events that one watch has collected from a revision that takes several steps to read."""
 
-    next_row: int = 0
+    next_row: int = 0  # the row id at which reading continues, or 0 between revisions
     encoded: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
 
     def take(self, count: int) -> list[bytes]:
         """Remove and return the first `count` events."""
-        taken = self.encoded[:count]
+        events = self.encoded[:count]
         del self.encoded[:count]
-        self.size_bytes -= sum(map(len, taken))
-        return taken
+        self.size_bytes -= sum(map(len, events))
+        return events
 
 
 class Page(NamedTuple):
-    """The changes from position `start` up to `end`.
+    """The changes from position `start` up to, but not including, position `end`.
 
     A position is (revision, row id). The row id 0 stands for the start of the revision.
     """

@@ -1,6 +1,11 @@
 """The watch hub: matches applied changes to a node's watches in bounded steps, without clocks or I/O.
 
+`WatchService` owns the hub and calls its `step`. A change normally travels like this:
+
+    store -> inbox -> the feed of each matching selection -> a response for each watch of that feed
+
 A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
+A watch is *synced* once it has received all events of its feed.
 
 **Synced watches.** `WatchHub.queue_new_changes` puts applied changes in an *inbox*, and `WatchHub.step` appends them
 to feeds. A change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
@@ -27,8 +32,9 @@ its watch or follows its cancellation.
 responses therefore carry the revision up to which the watch has received everything, not the store's revision, which
 may be ahead.
 
-**Compaction.** A quiet watch would resume at an old revision, and be canceled although it missed nothing. Each
-compaction therefore sends it a progress notification, if it was created with `progress_notify`. Other watches get none,
+**Compaction.** After a reconnect, a watch that has had no recent events would resume at an old revision. If that
+revision has been compacted, the watch would be canceled although it missed nothing. Each compaction therefore sends a
+progress notification to the watches that were created with `progress_notify`. Other watches get no notification,
 because their clients may expect events in every response. A watch of a single key also continues from a compacted
 revision if the key provably did not change meanwhile.
 """
@@ -57,12 +63,15 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
-_BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
+_COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
+
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
 _STEP_BYTES_MAX: Final = 1 << 20  # after encoding this much, `read_history` stops even inside a revision
+
+# How other work is charged to a step's budget of responses.
+_BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
 _PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
-_COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
 _FILTERS_MAX = 64  # only two filters exist, but a request could repeat them a million times, which is slow to search
@@ -94,7 +103,7 @@ class Feed:
         self.start_revision = start_revision
         self.watch_count = 0
         self.synced_watches: dict[Watch, None] = {}  # ordered set of the watches that have read every event
-        self._revisions: list[int] = []
+        self._revisions: list[int] = []  # the revision of each event in `_encoded`
         self._encoded: list[bytes] = []
         self.newest_bytes = 0  # size of the newest revision's events
         self.newest_revision = 0  # the revision of the last event that was added
@@ -155,16 +164,16 @@ class Watch:
 
     stream: "WatchStream"
     id: int
-    encoded_id: bytes
+    encoded_id: bytes  # an encoded `WatchResponse` with only the id, to be joined to each response
     feed: Feed
     next_revision: int  # the first revision that has not been sent
-    fragment: bool
+    fragment: bool  # whether the client lets a large response be split
     # The events of a revision that is only partly read from the history. `next_row` is 0 between revisions.
     partial_revision: PartialRevision = field(default_factory=PartialRevision)
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
-    progress_due: bool = False
-    notified_revision: int = 0  # the revision of the last progress notification; at first, the one before the start
+    progress_due: bool = False  # a periodic progress notification is to be sent, unless an event comes first
+    notified_revision: int = 0  # the revision of the last progress notification; at first, the start revision minus 1
     compaction_notice_due: bool = False  # like `progress_due`, but events of older revisions do not cancel it
 
     @property
@@ -205,7 +214,7 @@ class WatchStream:
 
     @property
     def is_full(self) -> bool:
-        """Whether so many control responses are waiting that the caller should stop reading requests."""
+        """Whether so many control responses are waiting that no more requests should be read from the client."""
         return len(self._control_responses) >= self._limits.control_responses_max
 
     def create(self, request: WatchCreateRequest) -> None:
@@ -268,13 +277,13 @@ class WatchStream:
 
     def cancel_forbidden(self, permitted: KeySet, reason: str) -> int:
         """Cancel the watches whose range is not within `permitted`, and return their number."""
-        before = len(self._watches)
+        count_before = len(self._watches)
         for watch in list(self._watches.values()):
             start, end = watch.feed.selection.keys
             if not permitted.covers(start, end or b"\0"):  # as in etcd, a range end of \0 means no upper bound
                 self._remove(watch)
                 self._send_control(WatchResponse(watch_id=watch.id, canceled=True, cancel_reason=reason))
-        return before - len(self._watches)
+        return count_before - len(self._watches)
 
     def request_progress(self) -> None:
         """Send a progress response once all watches of this stream have reached the store's current revision."""
@@ -330,16 +339,16 @@ class WatchStream:
                 scheduled.appendleft(watch)
                 break
 
-            shared = hub.shared_responses.get((watch.feed, watch.next_revision))
-            if shared is None or watch.partial_revision.next_row or watch.compaction_notice_due:
+            shared_response = hub.shared_responses.get((watch.feed, watch.next_revision))
+            if shared_response is None or watch.partial_revision.next_row or watch.compaction_notice_due:
                 encoded = self._next_responses(watch)
                 responses += encoded
                 size += sum(map(len, encoded))
                 continue
 
             # Another watch of this feed has built the same response in this step.
-            responses.append(shared + watch.encoded_id)
-            size += len(shared)
+            responses.append(shared_response + watch.encoded_id)
+            size += len(shared_response)
             hub.response_budget -= 1
             watch.next_revision = next_revision
             watch.is_idle = False
@@ -384,7 +393,9 @@ class WatchStream:
             watch.is_idle = False
             watch.progress_due = False
             if watch.compaction_notice_due and self._is_synced(watch):
-                self._scheduled_watches.append(watch)  # clients resume after the last event, whatever the header says
+                # A client resumes after the last event, whatever the header says. So the notification that follows a
+                # compaction needs a response of its own.
+                self._scheduled_watches.append(watch)
         else:
             is_progress_due = self._take_due_progress(watch)
             if not is_progress_due:
@@ -410,7 +421,7 @@ class WatchStream:
         return encoded
 
     def _advance_in_feed(self, watch: Watch) -> list[bytes]:
-        """Return a watch's next events from its feed. If none remain after those, the watch is synced."""
+        """Return a watch's next events from its feed. If they are the feed's last events, the watch becomes synced."""
         encoded, continue_from = watch.feed.read(
             watch.next_revision, until=self._hub.revision, bytes_max=self._limits.response_bytes_max
         )
@@ -448,6 +459,7 @@ class WatchStream:
         return is_due
 
     def _cancel_oversized(self, watch: Watch) -> bytes:
+        """Remove a watch whose next revision has more event data than the limit, and return its cancellation."""
         self._remove(watch)
         reason = (
             f"etcdserver: request is too expensive: the events of revision {watch.next_revision} exceed the limit of "
@@ -665,18 +677,19 @@ class WatchHub:
         return feed
 
     def _create_feed(self, selection: Selection, caller: object) -> Feed:
+        """Create a feed and register it for matching. If `caller` has too many overlapping ranges, make it polled."""
         feed = Feed(selection, start_revision=self._matched_revision + 1, creator=caller)
         keys = selection.keys
         if not is_one_key(keys):
             ranges = self._ranges_by_caller.get(caller) or IntervalTree()
-            own = ranges.get(keys)
-            if own is None:
+            caller_feeds = ranges.get(keys)
+            if caller_feeds is None:
                 if ranges.overlaps_at_least(keys, self.limits.overlapping_ranges_max):
                     feed.is_polled = True
                     return feed
-                own = set()
-                ranges.add(keys, own)
-            own.add(feed)
+                caller_feeds = set()
+                ranges.add(keys, caller_feeds)
+            caller_feeds.add(feed)
             self._ranges_by_caller[caller] = ranges
 
         feeds = self._feeds.get(keys)
@@ -717,13 +730,14 @@ class WatchHub:
                 self._feeds.remove(feed.selection.keys)
 
     def _forget_range(self, feed: Feed) -> None:
+        """Stop counting a feed towards its creator's limit on overlapping ranges."""
         ranges = self._ranges_by_caller.get(feed.creator)
         if ranges is None:
             return
-        own = ranges.get(feed.selection.keys)
-        if own is not None:
-            own.remove(feed)
-            if not own:
+        caller_feeds = ranges.get(feed.selection.keys)
+        if caller_feeds is not None:
+            caller_feeds.remove(feed)
+            if not caller_feeds:
                 ranges.remove(feed.selection.keys)
             if not ranges:
                 del self._ranges_by_caller[feed.creator]
@@ -742,7 +756,7 @@ class WatchHub:
     ) -> tuple[list[bytes], int]:
         """Read matching events from one history page, stopping after the revision that reaches `bytes_max`.
 
-        A revision is never split: the events of an incomplete one stay in `partial` for the next call.
+        A revision is never split: the events of an incomplete revision stay in `partial` for the next call.
 
         Returns:
             The encoded events from `revision` on, and the revision to continue from.
@@ -755,12 +769,12 @@ class WatchHub:
         store = self.store
         prev_kv = selection.prev_kv
         size = 0
-        complete = 0  # the number of events before `revision`
+        complete_count = 0  # the number of events before `revision`
         for change in selection.filter(changes):
             if change.revision != revision:
                 revision = change.revision
-                complete = len(encoded)
-                if complete and size >= bytes_max:
+                complete_count = len(encoded)
+                if complete_count and size >= bytes_max:
                     end = (revision, 0)
                     break
             elif size >= _STEP_BYTES_MAX:  # with `prev_kv`, the events can be far larger than the page
@@ -775,8 +789,8 @@ class WatchHub:
         partial.size_bytes += size
         next_revision, partial.next_row = end
         if next_revision != revision:  # the last revision that was read is complete too
-            complete = len(encoded)
-        return partial.take(complete), next_revision
+            complete_count = len(encoded)
+        return partial.take(complete_count), next_revision
 
     def encode_header(self, revision: int) -> bytes:
         """Return an encoded `WatchResponse` with only a header, and charge one response to this step."""
@@ -821,8 +835,8 @@ class WatchHub:
         self._next_revision_to_copy, self._next_row_to_copy = self.store.changes.position_after(changes[-1])
 
     def _send_requested_progress(self) -> None:
-        due = [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]
-        for stream in due:
+        due_streams = [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]
+        for stream in due_streams:
             is_sent = stream.try_send_progress()
             if is_sent:
                 del self._progress_requests[stream]
@@ -871,8 +885,8 @@ class WatchHub:
     def _publish(self, revision: int) -> None:
         """Make the feeds' events visible up to `revision`, which is completely matched, and wake their watches."""
         feeds_to_wake = self._feeds_to_wake
-        for feed, first in feeds_to_wake.items():
-            self._watches_to_schedule += feed.wake(revision=first)
+        for feed, first_revision in feeds_to_wake.items():
+            self._watches_to_schedule += feed.wake(revision=first_revision)
         if revision != self.revision:
             self._wake_polled()
         self.revision = revision
@@ -886,6 +900,7 @@ class WatchHub:
             self._trim_feeds()
 
     def _trim_feeds(self) -> None:
+        """Drop the events from before `_recent_start`, and start a new period of recent events."""
         for feed in self._old_feeds:
             feed.trim(before=self._recent_start)
         self._old_feeds, self._recent_feeds = self._recent_feeds, {}

@@ -1,8 +1,10 @@
-"""An interval tree that finds the watched key ranges containing a given key.
+"""An interval tree, with which the watch hub finds the watched key ranges that contain a changed key.
 
-Single keys are kept in a dictionary. Ranges are kept in a treap ordered by (start, end), in which each node stores the
-largest end in its subtree so that a lookup can skip subtrees. Insertion and removal take O(log n) expected time, and a
-lookup takes O(log n) per result.
+Single keys are kept in a dictionary. Ranges are kept in a *treap*: a binary search tree, here ordered by (start, end),
+that stays balanced because it is also a heap of random priorities. Each node stores the largest end in its subtree. For
+example, a lookup of the key "m" skips a subtree whose largest end is "k", because no range there reaches "m".
+
+Insertion and removal take O(log n) expected time, and a lookup takes O(log n) per result.
 """
 
 from collections.abc import Iterator
@@ -13,16 +15,16 @@ from kvstore.state.intervals import Interval
 T = TypeVar("T")
 
 _End = tuple[bool, bytes]
-"""Sort key of an interval's end: (is unbounded, end key)."""
+"""The sort key of an interval's exclusive end: (is unbounded, end key). Compare a key to it as `(False, key)`."""
 
 
 class IntervalTree(Generic[T]):
     """Maps key intervals to items."""
 
     def __init__(self) -> None:
-        self._items: dict[Interval, T] = {}
-        self._keys: dict[bytes, T] = {}
-        self._root: _Node[T] | None = None
+        self._items: dict[Interval, T] = {}  # all intervals
+        self._keys: dict[bytes, T] = {}  # the intervals that contain a single key
+        self._root: _Node[T] | None = None  # the treap of all other intervals
 
     def __len__(self) -> int:
         return len(self._items)
@@ -54,9 +56,9 @@ class IntervalTree(Generic[T]):
     def containing(self, key: bytes) -> list[T]:
         """Return the items of all intervals that contain `key`."""
         item = self._keys.get(key)
-        found = [] if item is None else [item]
+        items = [] if item is None else [item]
         if self._root is None:
-            return found
+            return items
         point: _End = (False, key)  # in the form of a bounded end, so that it can be compared with ends
         stack: list[_Node[T] | None] = [self._root]
         while stack:
@@ -68,8 +70,8 @@ class IntervalTree(Generic[T]):
             if start <= key:
                 stack.append(node.right)
                 if end > point:
-                    found.append(node.item)
-        return found
+                    items.append(node.item)
+        return items
 
     def overlaps_at_least(self, interval: Interval, count: int) -> bool:
         """Return whether `interval` overlaps at least `count` ranges in the tree. Single keys do not count."""
@@ -94,10 +96,13 @@ def is_one_key(interval: Interval) -> bool:
 
 
 def _order(interval: Interval) -> tuple[bytes, _End]:
+    """Return the key by which the treap sorts an interval."""
     return interval.start, (interval.end is None, interval.end or b"")
 
 
 class _Node(Generic[T]):
+    """A range in the treap. `max_end` is the largest end among this node and its descendants."""
+
     __slots__ = ("item", "left", "max_end", "order", "priority", "right")
 
     def __init__(self, interval: Interval, item: T) -> None:
@@ -109,6 +114,7 @@ class _Node(Generic[T]):
         self.right: _Node[T] | None = None
 
     def update_max_end(self) -> "_Node[T]":
+        """Recompute `max_end` after a child has changed, and return this node."""
         _, max_end = self.order
         for child in (self.left, self.right):
             if child is not None and child.max_end > max_end:
@@ -118,6 +124,7 @@ class _Node(Generic[T]):
 
 
 def _insert(tree: "_Node[T] | None", node: "_Node[T]") -> "_Node[T]":
+    """Insert `node` into a tree, and return the new root."""
     if tree is None:
         return node
     if node.priority > tree.priority:
@@ -131,6 +138,7 @@ def _insert(tree: "_Node[T] | None", node: "_Node[T]") -> "_Node[T]":
 
 
 def _remove(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "_Node[T] | None":
+    """Remove the node whose sort key is `order`, and return the new root."""
     assert tree is not None, f"interval {order} is not in the tree"
     if tree.order == order:
         return _merge(tree.left, tree.right)
@@ -153,6 +161,7 @@ def _split(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "tuple[_Node[T
 
 
 def _merge(before: "_Node[T] | None", after: "_Node[T] | None") -> "_Node[T] | None":
+    """Join two trees, and return the new root. Every node of `before` must sort before every node of `after`."""
     if before is None or after is None:
         return before or after
     if before.priority > after.priority:

@@ -1,6 +1,9 @@
 """etcd's Watch service: connects gRPC streams to the `WatchHub`, which matches changes to watches.
 
-The hub works in short steps. They are charged to an account of its own, so the hub takes turns like a caller.
+Each Watch RPC is a `_WatchCall`. A reader task passes the client's requests to the hub, and the handler yields the
+responses that the hub delivers.
+
+The hub works in short steps. The steps are charged to a separate account, so the hub takes turns like a caller.
 """
 
 import asyncio
@@ -38,11 +41,11 @@ class WatchService(Service):
     ) -> None:
         super().__init__(backend)
         self._hub = WatchHub(backend)
-        self._calls: dict[_WatchCall, None] = {}
+        self._calls: dict[_WatchCall, None] = {}  # an ordered set of the open streams
         self._progress_interval_s = progress_interval_s
         self._progress_timer: asyncio.TimerHandle | None = None
         self._is_step_scheduled = False
-        self._account = UNMETERED  # until a client watches
+        self._account = UNMETERED  # pays for the hub's steps; replaced when the first client watches
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
         self._is_idle = False  # there is no stream, so the hub need not follow the store
         backend.add_apply_listener(self._on_applied)
@@ -50,7 +53,8 @@ class WatchService(Service):
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
-        await self._check_leader_and_cluster_id(context)  # again: a lock starts its watches long after it arrives
+        # `AuthInterceptor` checked this when the call arrived, but a Lock call may start its watches much later.
+        await self._check_leader_and_cluster_id(context)
         if self._backend.cannot_apply:
             raise CannotApply(self._backend.cannot_apply)
 
@@ -75,7 +79,7 @@ class WatchService(Service):
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)
-                del responses
+                del responses  # an idle stream must not keep memory that is no longer charged
         finally:
             del self._calls[call]
             if unsubscribe is not None:
@@ -89,7 +93,7 @@ class WatchService(Service):
         return sum(call.stream.watch_count for call in self._calls)
 
     def wake(self) -> None:
-        """Schedule a step if the hub has work, unless one is pending."""
+        """Schedule a step if the hub has work and no step is scheduled yet."""
         if not self._is_step_scheduled and self._hub.has_work:
             self._is_step_scheduled = True
             asyncio.get_running_loop().call_soon(self._account.run, self._step)
@@ -122,7 +126,7 @@ class WatchService(Service):
                 call.fail(error)
 
     def _end_streams(self) -> None:
-        """Fail all streams, so that their clients resume elsewhere. That includes the waits of locks and elections."""
+        """Fail all streams, so that their clients resume elsewhere. Waiting Lock and Campaign calls fail too."""
         for call in self._calls:
             call.fail(CannotApply(self._backend.cannot_apply))
 
@@ -163,10 +167,10 @@ class _WatchCall:
         self._service = service
         self.stream = hub.open(self._deliver, context.account)
         self._delivered = Reservation(context.account)  # the responses that are on their way to the client
-        self._waiter: asyncio.Future[list[bytes] | None] | None = None
+        self._waiter: asyncio.Future[list[bytes] | None] | None = None  # `next_responses` waits on this
         self._error: BaseException | None = None
         self._is_half_closed = False
-        self._drained = asyncio.Event()
+        self._drained = asyncio.Event()  # set by each delivery, so that `read` can go on if the stream was full
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """Process requests until the client half-closes or the server stops."""
@@ -197,6 +201,7 @@ class _WatchCall:
             raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")
 
     def on_reader_done(self, reader: "asyncio.Future[None]") -> None:
+        """Fail the stream if the task that runs `read` has failed. If that task has returned, note the half-close."""
         if reader.cancelled():
             return
         error = reader.exception()
@@ -225,7 +230,8 @@ class _WatchCall:
         raise self._error
 
     async def close(self) -> None:
-        # These may hold an error, whose traceback refers to this object.
+        """Remove the stream's watches and release its memory."""
+        # Avoid a reference cycle: these fields may hold an error, whose traceback refers to this object.
         self._waiter = None
         self._error = None
         self._delivered.set(0)
@@ -235,6 +241,7 @@ class _WatchCall:
             self.stream.close()  # in case the task was cancelled again
 
     def fail(self, error: BaseException) -> None:
+        """End the stream, by making `next_responses` raise `error`."""
         self._error = error
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_exception(error)

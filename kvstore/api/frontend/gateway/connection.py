@@ -1,5 +1,8 @@
 """The server side of an HTTP/1.1 connection, with the routes of etcd's JSON gateway.
 
+The listener creates an `HttpConnection` for each client that does not speak HTTP/2. A POST, such as to `/v3/kv/put`,
+calls the same handler as gRPC does. A GET serves a health check, the metrics or the web console.
+
 Requests are handled one at a time, each after the previous response has drained. Ambiguous framing closes the
 connection, to prevent request smuggling. A streaming method takes the JSON values in the body as its requests and
 responds with chunked, newline-delimited JSON.
@@ -40,6 +43,7 @@ logger = logging.getLogger(__name__)
 
 PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
 
+# The URL paths of each method. Each path is served under all of the `PREFIXES`.
 _URLS: Final[Mapping[str, tuple[str, ...]]] = {
     "KV/Range": ("/kv/range",),
     "KV/Put": ("/kv/put",),
@@ -94,15 +98,17 @@ _URLS: Final[Mapping[str, tuple[str, ...]]] = {
 
 
 HEAD_BYTES_MAX: Final = 16 << 10  # a message's head is its request or status line and its headers
-REQUEST_TIMEOUT_S: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 30.0  # the time to send a request; an upload that makes progress gets more
 ANONYMOUS_TIMEOUT_S: Final = 10.0
 """For a caller that has not logged in: the time to send a request, and the time to read its response."""
-IDLE_TIMEOUT_S: Final = 300.0
+IDLE_TIMEOUT_S: Final = 300.0  # between two requests
 
 _WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
-_HEALTH_URL_BYTES_MAX: Final = 200
+_HEALTH_URL_BYTES_MAX: Final = 200  # a health check with a longer URL gets no priority; see `_start_handler`
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
+
+# Fixed responses.
 _EMPTY: Final = HttpResponse(200, _TEXT, b"")
 _NOT_FOUND: Final = HttpResponse(404, _TEXT, b"Not Found\n")
 _POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
@@ -166,7 +172,7 @@ class HttpConnection(asyncio.Protocol):
         """Do nothing: a JSON stream has received all of its requests before it starts."""
 
     def close(self) -> None:
-        """Close an idle connection for shutdown. A busy one closes itself after its response."""
+        """Close the connection for shutdown if it is idle. A busy connection closes itself after its response."""
         if self._handler_task is None:
             self._transport.close()
 
@@ -195,7 +201,7 @@ class HttpConnection(asyncio.Protocol):
         self.abort()
 
     def idle_since(self) -> float | None:
-        """Return the loop time of the last request, or None while one is in progress."""
+        """Return the loop time of the last request, or None while a request or its response is in progress."""
         is_busy = self._handler_task is not None or self._transport.get_write_buffer_size() > 0
         return None if is_busy else self._last_request_at
 
@@ -210,7 +216,7 @@ class HttpConnection(asyncio.Protocol):
             self._dispatcher.identify(Context(caller=self._caller, account=self._account))
 
     def data_received(self, data: bytes) -> None:
-        """Parse received bytes. Reading pauses while too many wait behind a request that is being served."""
+        """Parse received bytes. Reading pauses while too many bytes wait behind a request that is being served."""
         self._received_bytes += len(data)
         self._count_buffers()
         if self._handler_task is not None:
@@ -254,6 +260,7 @@ class HttpConnection(asyncio.Protocol):
         on_closed()
 
     def _count_buffers(self) -> None:
+        """Charge the account for the buffered requests, and for the unsent responses if the socket is full."""
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         if unsent_bytes != self._account.unsent_bytes and not self._account.is_closed:
             self._account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=self._account.reserved_bytes)
@@ -328,13 +335,15 @@ class HttpConnection(asyncio.Protocol):
         self._timer.cancel()
         target = self._request.target
         is_health_check = target.startswith(HEALTH_PATHS) and len(target) <= _HEALTH_URL_BYTES_MAX
-        # A health check takes several turns. A new connection has already been charged, so its check skips the queue.
+        # On a busy node, a health check would wait for several turns. So the first request of a connection skips the
+        # queue if it is a health check. The caller has already been charged for opening the connection.
         account = UNMETERED if is_health_check and self._is_new else self._account
         self._is_new = False
         self._handler_task = account.spawn(self._handle_request(self._request, bytes(self._body)))
         self._body.clear()
 
     def _expect_rest_of_body(self) -> None:
+        """Reserve memory for the part of the body that has yet to arrive. Assume the largest size if none is given."""
         if self._request is not None:
             headers = dict(self._request.headers)
             size = int(headers.get(b"content-length", self._body_bytes_max))
@@ -350,6 +359,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport.close()
 
     async def _handle_request(self, request: h11.Request, body: bytes) -> None:
+        """Route a complete request, send its response, and go on to the next request."""
         target, _, query = request.target.decode("latin-1").partition("?")
         route = self._routes.get(target)
         method = None if route is None else self._dispatcher.find(route)
@@ -426,6 +436,7 @@ class HttpConnection(asyncio.Protocol):
             return _error_response(api_error)
 
     async def _decode(self, method: Method, body: bytes, context: Context, reservation: Reservation) -> list[Message]:
+        """Admit a call, wait for memory if necessary, and return the requests in its body."""
         await self._dispatcher.admit(method, context)
         check_anonymous_size(self._account, len(body))
         if must_wait_to_parse(method, body, "", self._account):
@@ -502,6 +513,7 @@ class HttpConnection(asyncio.Protocol):
         self._send(h11.EndOfMessage())
 
     async def _in_slices(self, requests: Iterable[Message]) -> AsyncIterator[Message]:
+        """Yield the requests, letting other work run whenever the connection's slice is over."""
         for request in requests:
             if self._account.is_slice_over():
                 await asyncio.sleep(0)

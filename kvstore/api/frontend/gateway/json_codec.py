@@ -5,7 +5,8 @@ omitted; clients would take `"TTL": "0"` to mean that a lease still exists. Inpu
 mapping, and unknown fields are ignored. Unknown enum names and invalid base64 are rejected, because protobuf's parser
 drops them silently: a comparison with `"GREATR"` would test for equality.
 
-Protobuf's JSON mapping is pure Python and can take seconds, so large messages are converted one part at a time.
+Protobuf's JSON mapping is pure Python and can take seconds, so large messages are converted one part at a time. The
+`_in_steps` functions are generators that yield between parts, so that `HttpConnection` can let other work run.
 """
 
 import json
@@ -46,6 +47,7 @@ JSON_ITEMS_MAX: Final = 200_000
 _ITEM_BYTES: Final = 250  # approximate memory of one such item, as parsed JSON and as protobuf
 _SCALARS_MAX: Final = 1024  # the most scalars in one array; requests have only short lists of URLs and filters
 _DEPTH_MAX: Final = 100  # as in protobuf
+
 _PIECE_BYTES: Final = 64  # approximate memory of a piece of the output, without its text
 _LARGE_BYTES: Final = 4 << 10  # a smaller message is encoded in one step
 
@@ -79,7 +81,7 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
             part = response.pop()
             reservation.add(-len(part))
             yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, reservation)
-        pieces[-1] = b"]}"
+        pieces[-1] = b"]}"  # replaces the last comma
     else:
         yield from _encode(response, pieces, reservation)
     reservation.add(-text_bytes)
@@ -87,6 +89,7 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
 
 
 def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
+    """Append a message's JSON to `pieces`: a small message as one piece, and a large message field by field."""
     is_small = message.ByteSize() < _LARGE_BYTES
     if is_small or not any(field.message_type for field in message.DESCRIPTOR.fields):
         pieces.append(encode_message(message))
@@ -106,7 +109,7 @@ def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resu
             pieces.append(b'"%b":' % field.name.encode())
             yield from _encode(value, pieces, reservation)
         pieces.append(b",")
-    pieces[-1] = b"}"
+    pieces[-1] = b"}"  # replaces the last comma
 
 
 def _encode_scalar_field(message_class: type[Message], name: str, value: object) -> bytes:
@@ -161,8 +164,8 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
         raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
 
     fields = _fields(message.DESCRIPTOR)
-    flat = {}
-    nested = []
+    flat = {}  # the part of `value` that protobuf's parser gets now
+    nested = []  # (field, JSON value) for each nested message or list of messages, to be decoded afterwards
     for name, field in fields.items():  # unknown fields are ignored
         item = value.get(name)
         if item is None:
@@ -212,6 +215,7 @@ def _check_and_normalize(field: Any, value: object) -> object:
 
 @cache
 def _pattern(field: Any) -> re.Pattern[str] | None:
+    """Return the pattern that a string must match in an enum or bytes field, or None for any other field."""
     if field.enum_type is not None:
         return re.compile("|".join([*field.enum_type.values_by_name, r"-?[0-9]+"]))
     return _BASE64 if field.type == field.TYPE_BYTES else None

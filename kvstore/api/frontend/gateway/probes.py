@@ -1,7 +1,10 @@
 """HTTP endpoints for probes and monitoring: `/health`, `/livez`, `/readyz`, `/version` and `/metrics`.
 
-Checks, query parameters and response bodies follow etcd 3.6. Probes call the same handlers as clients do, and never
-write: alarms come from the local state.
+Checks, query parameters and response bodies follow etcd 3.6. For example, `/readyz` runs all readiness checks,
+`/readyz/non_learner` runs only that check, and `/readyz?exclude=non_learner` runs all the others.
+
+`HttpConnection` passes GET requests to `Probes.get`. The checks call the same handlers as clients do. They never write
+to the log, and take alarms from the local state.
 """
 
 import json
@@ -24,6 +27,7 @@ from kvstore.state.auth import INTERNAL_PRINCIPAL
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""
 
+# `HttpConnection` lets a new connection's request for one of these paths skip the scheduler's queue.
 HEALTH_PATHS: Final = (b"/health", b"/livez", b"/readyz")
 
 _PROBE_TIMEOUT_S: Final = 2.0
@@ -37,7 +41,7 @@ _Check = Callable[[], Awaitable[None]]
 
 
 class _CheckFailed(Exception):
-    pass
+    """A check found a problem. The message appears in the probe's response."""
 
 
 class HttpResponse(NamedTuple):
@@ -104,7 +108,9 @@ class Probes:
             for _, alarm in _alarms(status):
                 if alarm not in excluded_alarms:
                     return f"ALARM {alarm}"
-            if not serializable:  # a serializable check serves as a liveness probe, and a restart would not help
+            # A serializable check serves as a liveness probe. It ignores that the node has stepped aside, because a
+            # restart would not help.
+            if not serializable:
                 await self._check_not_stepped_aside()
             await self._check_read(serializable=serializable)
         except _CheckFailed as error:
@@ -132,12 +138,12 @@ class Probes:
         """Fail if this node, or at least half of the voters, has a CORRUPT alarm."""
         # Unlike in etcd, healthy members keep serving while a minority is corrupt, so they count as ready.
         status = await self._status()
-        corrupt = {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}
-        if corrupt:
-            listed = await self._call("Cluster/MemberList", MemberListRequest())
-            voters = {member.ID for member in listed.members if not member.isLearner}
-            lacks_healthy_quorum = 2 * len(corrupt & voters) >= len(voters)
-            if status.header.member_id in corrupt or lacks_healthy_quorum:
+        corrupt_ids = {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}
+        if corrupt_ids:
+            member_list = await self._call("Cluster/MemberList", MemberListRequest())
+            voters = {member.ID for member in member_list.members if not member.isLearner}
+            lacks_healthy_quorum = 2 * len(corrupt_ids & voters) >= len(voters)
+            if status.header.member_id in corrupt_ids or lacks_healthy_quorum:
                 raise _CheckFailed("alarm activated: CORRUPT")
 
     async def _check_not_stepped_aside(self) -> None:
@@ -163,6 +169,7 @@ class Probes:
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:
+    """Run all checks. The response has a line for each check if any has failed or `verbose` is set."""
     report = ""
     errors = []
     for name, check in checks.items():

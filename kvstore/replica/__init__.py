@@ -1,6 +1,6 @@
 """A sans-I/O replica that connects client requests, Paxos and the state machine. Read `replica.py` first.
 
-Its loop calls four parts, each of which imports only those below it:
+The replica's loop calls four subpackages. Each imports only the subpackages that are listed below it:
 
     requests/     how a request reaches the log and gets its answer
     storage/      what is kept, and for how long
@@ -8,5 +8,6 @@ Its loop calls four parts, each of which imports only those below it:
     leadership/   who leads
 
 They share the settings (`config.py`), the steps that the loop yields (`steps.py`), the messages between replicas
-(`messages.py`) and their retries (`leader_requests.py`). `quarantine.py` takes over from a state that is corrupt.
+(`messages.py`) and their retries (`leader_requests.py`). If the state is found to be corrupt, `quarantine.py` replaces
+the parts that use the state.
 """

@@ -1,4 +1,4 @@
-"""Limits and timeouts of a replica."""
+"""Limits and timeouts of a replica. The driver builds one `ReplicaConfig`, which all parts of the replica share."""
 
 from dataclasses import dataclass
 
@@ -9,7 +9,7 @@ from kvstore.system.versions import LATEST_CLUSTER_VERSION
 LOG_SLOTS_MAX = 10_000
 LOG_BYTES_MAX = 32 << 20
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
-"""Large enough that a full batch of ordinary writes is applied in one event loop iteration."""
+"""The default work budget: large enough that a full batch of ordinary writes is applied in one loop iteration."""
 
 
 class Overloaded(Exception):
@@ -20,7 +20,7 @@ class Overloaded(Exception):
 class HistoryRetention:
     """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off.
 
-    `kvstore.replica.storage.compaction` has the rule.
+    `kvstore.replica.storage.compaction` turns these settings into a revision to compact.
 
     Attributes:
         quiet_bytes: History of up to this size is kept however old it is.
@@ -61,31 +61,42 @@ class ReplicaConfig:
         history: MVCC history that auto-compaction retains.
         quota_bytes: Size of the keys, history and leases that raises the NOSPACE alarm, or None for no quota.
         index_quota_bytes: Size of the in-memory key index that raises the NOSPACE alarm, or None for no quota.
-        raises_quota_alarm: If false, a quota only rejects what does not fit, so writes resume once there is room.
+        raises_quota_alarm: If false, writes that exceed a quota are rejected without an alarm, so writing resumes as
+            soon as there is room.
         apply_work_max: Limit on the work of applying slots in one event loop iteration. One unit is about the cost of
             writing a small database row.
-        backlog_bytes_max: Size of the slots that wait to be applied, or to be logged, at which no more are accepted.
+        backlog_bytes_max: Limit on the size of the slots that wait to be applied and, separately, of the slots that
+            wait to be logged. At either limit, the replica accepts no further slots.
     """
 
+    # Identity and role
     acceptor_id: AcceptorId
     incarnation: int
     start_id: int = 0
     version: int = LATEST_CLUSTER_VERSION
     finalizes_upgrades: bool = False
     leader_priority: int = 1
+
+    # Timeouts
     request_to_leader_retry_s: float = 0.3
     forwarded_write_timeout_s: float = 1.0
     session_ttl_s: float = 600.0
+
+    # Queues and batches
     sessionless_writes_max: int = 65536
     pending_requests_max: int = 65536
     batch_requests_max: int = 512
     batch_bytes_max: int = 1 << 20
+
+    # Retention and quotas
     log_slots_max: int = LOG_SLOTS_MAX
     log_bytes_max: int = LOG_BYTES_MAX
     history: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None
     index_quota_bytes: int | None = None
     raises_quota_alarm: bool = True
+
+    # Flow control
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
 

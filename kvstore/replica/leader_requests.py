@@ -1,4 +1,8 @@
-"""Numbering, timeouts and retries of a node's requests to the leader."""
+"""Numbering, timeouts and retries of a node's requests to the leader.
+
+`WritePipeline`, `Renewals` and `Membership` each own a `LeaderRequests`. The owner sends the messages itself. With each
+message it stores a *content*: whatever the owner needs for a retry, such as a list of writes or a set of lease ids.
+"""
 
 from collections.abc import Callable
 from math import inf
@@ -12,12 +16,12 @@ Content = TypeVar("Content")
 class LeaderRequests(Generic[Content]):
     """The unanswered messages of one kind: forwarded writes, lease renewals or membership changes.
 
-    To retry a message is to forget it and pass its content to `requeue`. The owner then sends what its clients still
-    wait for in a new message, together with whatever has arrived since. Only the timeout is forgotten: the owner keeps
-    a record of each request, and accepts the answer to any message that carried it.
+    A message is never resent as it is. A retry forgets the message and passes its content to `requeue`. The owner then
+    builds a new message from the requests that still need an answer, including any new requests. A late answer to the
+    old message still counts, because the owner keeps its own record of each request.
 
     Attributes:
-        next_message_id: Ids increase, even across restarts.
+        next_message_id: The id that `track` will return next. Ids increase, even across restarts.
         unanswered: Each message's send time and content, by id, oldest first.
     """
 
@@ -53,7 +57,7 @@ class LeaderRequests(Generic[Content]):
         return [content for _, content in sent.values()]
 
     def forget_oldest_while(self, is_done: Callable[[Content], bool]) -> None:
-        """Forget the oldest messages for as long as nobody waits for their content."""
+        """Forget messages, oldest first, and stop at the first message for whose content `is_done` is false."""
         while self.unanswered:
             oldest_id = next(iter(self.unanswered))
             _sent_at, content = self.unanswered[oldest_id]
@@ -78,7 +82,7 @@ class LeaderRequests(Generic[Content]):
             self.retry(oldest_id)
 
     def next_retry_at(self, timeout_s: float) -> float:
-        """Return when the oldest message times out."""
+        """Return when the oldest message times out, or inf if no message is unanswered."""
         if not self.unanswered:
             return inf
         sent_at, _content = next(iter(self.unanswered.values()))

@@ -29,10 +29,10 @@ class ForwardRejected:
 
 @immutable
 class ReadIndex:
-    """A request for a read index. The follower may serve its pending reads once it has applied all lower slots.
+    """A follower's request for a read index, on behalf of its pending linearizable reads.
 
-    `promised` is the follower's promised ballot, as of a time after those reads arrived. The leader counts it like
-    a reply to a heartbeat.
+    `promised` is the follower's promised ballot, as of a time after those reads arrived. The leader can therefore count
+    the request like a heartbeat reply when it confirms that a quorum still follows it.
     """
 
     message_id: int
@@ -50,7 +50,7 @@ class ReadIndexReply:
 
 @immutable
 class RenewLeases:
-    """Leases for the leader to renew. Unless the message `is_urgent`, they may wait to share a slot."""
+    """Leases for the leader to renew. Unless `is_urgent` is set, the leader may wait to batch them with others."""
 
     message_id: int
     lease_ids: tuple[int, ...]
@@ -70,7 +70,7 @@ class RenewLeasesReply:
 
 @immutable
 class StateDigest:
-    """The sender's state hash after the slots below `end`."""
+    """The sender's state hash after applying all slots below `end`. Replicas compare hashes to detect corruption."""
 
     end: Slot
     digest: bytes
@@ -96,7 +96,7 @@ class ChangeRequest:
 
 @immutable
 class ChangeReply:
-    """The requested change is in effect, or the leader of `ballot` has refused it."""
+    """A reply to a `ChangeRequest`: the change is in effect, or the leader of `ballot` has refused it."""
 
     change_id: str
     outcome: ChangeOutcome

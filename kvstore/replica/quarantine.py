@@ -1,7 +1,8 @@
 """What a replica's loop does once its state machine is found to be corrupt.
 
-Consensus does not depend on the state, so the node still votes, and leads until it has handed over. It must not answer
-from the state, write to it, or propose anything because of it, such as the expiry of a lease.
+Consensus does not depend on the state, so the node still votes, and leads until it has handed over. But the node must
+not read the state to answer clients, must not write to the state, and must not base a proposal on it, such as the
+expiry of a lease.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,7 +23,11 @@ from kvstore.state.errors import StateCorrupt
 
 
 class Quarantine:
-    """Stands in for the three parts of the loop that use the store. Proposes `alarm`, the node's CORRUPT alarm."""
+    """Replaces `Router`, `Applier` and `Maintainer`, the three parts through which the loop uses the store.
+
+    `Replica.quarantine` creates this object. The constructor queues `alarm`, the log entry that raises this node's
+    CORRUPT alarm.
+    """
 
     def __init__(
         self,
@@ -41,21 +46,21 @@ class Quarantine:
         self._proposals = proposals
         self._membership = membership
         self._is_alarm_decided = False
-        self._reports = [StateQuarantined(reason, alarm_decided=False)]
+        self._reports = [StateQuarantined(reason, alarm_decided=False)]  # the steps that `maintain` has yet to yield
         self._alarm_write = writes.submit_without_deduplication(alarm)
 
     def next_deadline(self) -> float:
-        """Return when there is something to report or to forward again."""
+        """Return when a forwarded write times out, or -inf if a report for the driver is waiting."""
         return -inf if self._reports else self._router.next_forward_retry_at()
 
     # In place of `Router`
 
     def dispatch(self, now: float) -> None:
-        """Send only the writes, which other nodes can still apply."""
+        """Propose or forward the queued writes, which other nodes can still apply. Skip reads and lease renewals."""
         self._router.flush_writes(now)
 
     def redirect(self, _now: float) -> None:
-        """Send only the writes to the next leader."""
+        """Requeue the unanswered writes for the next leader. Skip reads and lease renewals."""
         self._router.redirect_writes()
 
     def take_responses(self) -> list[ClientResponse]:
@@ -83,7 +88,7 @@ class Quarantine:
 
     # In place of `Maintainer`
 
-    propose_at = inf
+    propose_at = inf  # `propose_due` is never due
 
     def maintain(self, _now: float) -> Iterator[Step]:
         """Ask the driver to have the state rebuilt."""
@@ -100,4 +105,7 @@ class Quarantine:
             self._alarm_write = self._writes.submit_without_deduplication(self._alarm)
 
     def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
-        """Ignore a peer's state. A matching hash must not end the alarm: a corrupt page does not change the hash."""
+        """Ignore a peer's state hash or snapshot offer.
+
+        Even a matching hash must not end the alarm, because a corrupt database page does not change the hash.
+        """

@@ -1,22 +1,24 @@
 """The replica's loop, which the server and the simulator both drive.
 
 The loop does no network or log I/O itself, but yields each such action as a *step* for its caller, the *driver*, to
-perform. No step waits for the disk: the driver runs syncs and checkpoints beside the loop, and reports their end like
-any other input. `Paxos` holds back the messages that depend on a sync, such as a follower's votes, until then.
+perform. No step waits for the disk: the driver runs syncs and checkpoints in the background, and calls the replica when
+each has ended. `Paxos` holds back the messages that depend on a sync, such as a follower's votes, until that sync has
+ended.
 
-How a put gets its answer, by the stages of `run_loop_iteration`:
+A put gets its answer as follows. The numbers refer to the stages of `run_loop_iteration`.
 
-- The driver queues it with `writes.add`, which numbers it in a *retry session*, so that it is applied only once.
-- A leader proposes it in a batch (1), sends `Accept` (2) and logs its own vote (3). A follower forwards it to the
-  leader, and keeps it to send again after a timeout or a change of leader (4).
+- The driver queues the put with `writes.add`, which numbers it in a *retry session*, so that it is applied only once.
+- A leader proposes the put in a batch (1), sends `Accept` (2) and logs its own vote (3). A follower forwards the put to
+  the leader, and keeps a copy to resend after a timeout or a change of leader (4).
 - Iterations later, `receive` has brought a quorum's votes or the leader's decision, and `Paxos` reports the slot as
-  decided. Every node applies it (5), and a second copy changes nothing because of the session.
+  decided. Every node applies the slot (5). If the put was decided twice, the session skips the duplicate.
 - The node that queued the put finds it among the results, and responds (6). The state reaches the disk later (7),
   because the logs are the durable copy.
 
-Why a node stops leading. Paxos makes it step down (`Proposer` in `kvstore.paxos.proposer`) when it
+Paxos makes a leader step down (`Proposer` in `kvstore.paxos.proposer`) when it
 
-- learns of a higher ballot (`step_down_if_preempted`, `on_nack`), or of a slot decided under one (`on_decided`);
+- learns of a higher ballot (`step_down_if_preempted`, `on_nack`), or of a slot decided in a higher ballot
+  (`on_decided`);
 - has not heard from a quorum for an election timeout, or cannot fetch the slots that were decided before its election
   (`_cannot_make_progress`);
 - skips ahead to a peer's snapshot (`Paxos.on_snapshot_installed`); or
@@ -107,7 +109,7 @@ class Replica:
     log_queue: LogQueue  # takes reads of the log, and holds its writes during a sync
     health: Health  # takes the impairments that the driver finds
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
-    _check_health_at: float
+    _check_health_at: float  # when `check_health` is next due; -inf forces an immediate iteration
     # The loop uses the store only through these three, which `quarantine` replaces.
     _dispatcher: Router | Quarantine
     _applier: Applier | Quarantine
@@ -199,7 +201,7 @@ class Replica:
         return effects
 
     def _follow_leadership(self, change: LeadershipChanged, now: float) -> Iterator[Step]:
-        """Do everything that a new leader, the loss of one or a new role calls for.
+        """Tell the driver and the replica's parts that the leader or this node's role has changed.
 
         This precedes applying, because leases get a grace period after an outage, which is measured from the last
         batch that was applied.
@@ -210,6 +212,7 @@ class Replica:
         self._dispatcher.redirect(now)
 
     def _report_membership(self, now: float) -> Iterator[Step]:
+        """Respond to finished membership requests, and have the driver store a new configuration."""
         if results := self.membership.take_results():
             yield Respond(results)
         if (configuration := self.membership.take_new_configuration()) is not None:
@@ -284,11 +287,12 @@ class Replica:
             case ReadIndex() | ReadIndexReply() | Forward() | ForwardRejected() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
             case PreVote() if self.leader is not None and not self.health.is_leader_working:
-                # The leader does not hand over unless it sees a working quorum, but the sender may reach one.
+                # The leader cannot vote, but hands over only if it sees a quorum of working voters. The sender may
+                # reach such a quorum, so treat the leader as lost, which lets Paxos grant the pre-vote.
                 self._paxos.on_link_lost(self.leader, now)
                 self._paxos.receive(sender, message, now)
             case Prepare() if self.log_queue.is_full:
-                pass  # the candidate asks again
+                pass  # no room for a promise; the candidate will repeat its `Prepare`
             case Receiving():
                 self._paxos.receive(sender, message, now)
                 self._router.on_slow_transfer(sender, now)
@@ -407,7 +411,7 @@ class Replica:
 
     @property
     def cluster_version(self) -> int:
-        """The cluster version in effect. Whatever is proposed from now on is applied under this one or a later one."""
+        """The cluster version in effect. Commands proposed from now on are applied under at least this version."""
         return ClusterConfiguration.of(self.configurations()[0].configuration).version
 
     def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
@@ -435,7 +439,7 @@ class Replica:
         return self._scheduler.log_retention
 
     def read_applied(self, start: Slot) -> Decided | SnapshotOffer | LogRead:
-        """Return a page of the applied slots from `start` on, which must be one of them. See `Paxos.read_decided`."""
+        """Return a page of applied slots, beginning with the applied slot `start`. See `Paxos.read_decided`."""
         return self._paxos.read_decided(start, Slot(self.store.applied_end))
 
     def time_ms(self) -> int:
@@ -573,9 +577,11 @@ class Replica:
         self._send(requester, Decided(entries, self._paxos.decided_end))
 
     def _write_internal(self, entry: Entry) -> None:
+        """Queue an entry for the corruption check, or drop the entry if the node is overloaded."""
         with suppress(Overloaded):  # the periodic checks that submit these entries will try again
             self.writes.add(entry)
 
     def _stamp_time(self, origin: Origin) -> None:
+        """Write the cluster's Unix time into `origin`, the header of a batch that is about to be proposed."""
         if self._clock is not None:
             self._clock.stamp(origin, self.membership.configuration, latest_ms=self.store.stamps.time_ms)

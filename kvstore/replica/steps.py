@@ -37,12 +37,15 @@ class AppendLog:
 
 @dataclass(slots=True)
 class SyncLog:
-    """Start to sync the log, and call `Replica.on_log_synced` when that has ended. No step uses the log until then."""
+    """Start a sync of the log, and call `Replica.on_log_synced` when the sync has ended.
+
+    Until that call, the replica yields no step that uses the log.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointState:
-    """Start `job`, which waits for the disk, and call `Replica.on_state_checkpointed` when it has ended."""
+    """Run `job` outside the loop, because it waits for the disk. Then call `Replica.on_state_checkpointed`."""
 
     job: Callable[[], None]
 
@@ -78,7 +81,8 @@ class FetchSnapshot:
 class StateQuarantined:
     """Stop serving clients and restart to rebuild the corrupt state machine.
 
-    The replica also proposes a CORRUPT alarm. Once that is decided, the step is yielded again with `alarm_decided` set.
+    The replica also proposes a CORRUPT alarm. Once the alarm is decided, the step is yielded again with `alarm_decided`
+    set.
     """
 
     reason: StateCorrupt
@@ -87,7 +91,10 @@ class StateQuarantined:
 
 @dataclass(slots=True)
 class WriteApplied:
-    """A sessionless write was applied on this node. The result may be a rejection, even with an unknown outcome."""
+    """A sessionless write was applied on this node.
+
+    `result` may be a `Rejection`. If its `outcome_unknown` is set, an earlier copy of the write may have succeeded.
+    """
 
     write: Write
     result: Result
@@ -160,6 +167,7 @@ class MembershipChanged:
     configuration: ClusterConfiguration
 
 
+# The steps that an ordinary client request does not need.
 RareStep = (
     ReadLog | ReportLeadership | TruncateLog | CheckpointState | FetchSnapshot | StateQuarantined | MembershipChanged
 )

@@ -1,5 +1,5 @@
-"""The running node.
+"""The running node: start-up, the event loop, metrics and shutdown.
 
-Read `server` first: it has the steps from the start of a node to its first put, each with a module of its own. `node`
-is the loop that then performs the I/O for Paxos and the state machine. `process` handles signals and fatal errors.
+Read `server.py` first. It lists the steps that start a node, and each step has a module of its own. `node.py` is the
+loop that then performs the I/O for Paxos and the state machine. `process.py` handles signals and fatal errors.
 """

@@ -1,4 +1,8 @@
-"""The addresses in a node's settings: parsing them, and choosing those that it advertises."""
+"""Parses and resolves the addresses in a node's settings, and chooses the URLs that the node advertises.
+
+A *wildcard* host, such as 0.0.0.0, listens on all of a machine's addresses. Functions that resolve host names block, so
+code on the event loop must call them in a thread.
+"""
 
 import ipaddress
 import re
@@ -19,12 +23,16 @@ from kvstore.system.threads import start_in_own_thread
 
 _LOOKUP_TIMEOUT_S: Final = 2.0
 _HOST_AND_PORT: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:.]+\]|[^:\s\[\],;=@/]+):(?P<port>\d{1,5})")
-_BARE_IPV6: Final = re.compile(r"[0-9a-fA-F]*(:[0-9a-fA-F.]*){3,}")
+_BARE_IPV6: Final = re.compile(r"[0-9a-fA-F]*(:[0-9a-fA-F.]*){3,}")  # an IPv6 address that lacks its brackets
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A TCP address, in which an IPv6 host keeps its brackets, or a Unix socket: host `unix://PATH` and port 0."""
+    """A TCP address or a Unix socket.
+
+    An IPv6 host keeps its brackets, as in `Address("[::1]", 2380)`. A Unix socket has the host `unix://PATH` and port
+    0.
+    """
 
     host: str
     port: int
@@ -62,7 +70,7 @@ class Address:
         return self.is_unix or are_loopback(_resolve(self.host))
 
     def shares_host_with(self, other: "Address") -> bool:
-        """Return whether both are bound to one IP address, so that they need different ports. This resolves names."""
+        """Return whether this address and `other` have a host name or IP address in common. This resolves names."""
         return bool(pairs_on_one_host([(self, other)]))
 
     def __str__(self) -> str:
@@ -76,10 +84,10 @@ def pairs_on_one_host(pairs: Iterable[tuple[Address, Address]]) -> list[tuple[Ad
     """Return the pairs whose hosts are equal, or have an IP address in common according to `resolve_promptly`."""
     pairs = list(pairs)
     differently_named = [(one, other) for one, other in pairs if one.host != other.host]
-    found = resolve_promptly(chain.from_iterable(differently_named))
+    ips_by_host = resolve_promptly(chain.from_iterable(differently_named))
 
     def share_host(one: Address, other: Address) -> bool:
-        return one.host == other.host or not found[one.host].isdisjoint(found[other.host])
+        return one.host == other.host or not ips_by_host[one.host].isdisjoint(ips_by_host[other.host])
 
     return [(one, other) for one, other in pairs if share_host(one, other)]
 
@@ -95,26 +103,26 @@ def resolve_promptly(addresses: Iterable[Address], timeout_s: float = _LOOKUP_TI
 def find_shared_addresses(
     name: Address, listeners: Collection[Address] = (), timeout_s: float = _LOOKUP_TIMEOUT_S
 ) -> list[Address]:
-    """Return the sorted addresses of a name that may stand for several nodes, or else none. This resolves names.
+    """Return the sorted addresses of `name` if the name may stand for several nodes, and otherwise an empty list.
 
-    Such a name has several addresses of one family, and `listeners` do not cover them all. IPv4 is checked before
-    IPv6, because nodes bind and dial it first.
+    Such a *shared name* resolves to several IP addresses of one family, and this node's `listeners` do not cover all of
+    them. IPv4 is checked before IPv6, because nodes bind and dial IPv4 first. This function resolves names.
     """
     if name.host == "localhost":
         return []
-    found = resolve_promptly([name, *listeners], timeout_s)
+    ips_by_host = resolve_promptly([name, *listeners], timeout_s)
 
-    bound: set[str] = set()
+    bound_ips: set[str] = set()
     for listener in listeners:
-        for ips in _by_family(found[listener.host]):
+        for ips in _by_family(ips_by_host[listener.host]):
             if len(ips) == 1:
-                bound.update(ips)
+                bound_ips.update(ips)
     has_wildcard = any(is_wildcard(listener.host) for listener in listeners)
 
     def is_listened_on(ip: str) -> bool:
-        return ip in bound or (has_wildcard and is_on_this_machine(ip))
+        return ip in bound_ips or (has_wildcard and is_on_this_machine(ip))
 
-    for ips in _by_family(found[name.host]):
+    for ips in _by_family(ips_by_host[name.host]):
         if all(map(is_listened_on, ips)):
             break
         if len(ips) > 1:
@@ -123,7 +131,7 @@ def find_shared_addresses(
 
 
 def _by_family(ip_addresses: set[str]) -> list[list[str]]:
-    """Return the sorted IPv4 addresses, if any, and then the IPv6 addresses, if any, in brackets."""
+    """Split IP addresses into a sorted IPv4 list and a sorted, bracketed IPv6 list. Omit a list that is empty."""
     ips = sorted(map(ipaddress.ip_address, ip_addresses), key=int)
     ipv4 = [str(ip) for ip in ips if ip.version == 4]
     ipv6 = [f"[{ip}]" for ip in ips if ip.version == 6]
@@ -143,6 +151,7 @@ def are_loopback(ip_addresses: set[str]) -> bool:
 
 
 def _resolve(host: str) -> set[str]:
+    """Return the IP addresses of `host`, or an empty set if the lookup fails."""
     try:
         return set(look_up(host))
     except (OSError, ValueError):
@@ -181,9 +190,10 @@ def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Ad
 
 
 def advertised_urls(urls: str, *, peer_host: str) -> str:
-    """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
+    """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to a wildcard.
 
-    The replacement is the host by which peers reach this node, unless that is a loopback or wildcard address.
+    The replacement is `peer_host`, by which peers reach this node. If `peer_host` is itself a loopback or wildcard
+    address, the replacement is `default_host()`.
     """
     is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
     advertised = []

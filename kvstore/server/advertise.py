@@ -1,4 +1,8 @@
-"""Announces that a node is ready, keeps its name and addresses current in the member list, and warns of wrong ones."""
+"""Announces that a node is ready, and keeps its name and addresses up to date in the member list.
+
+The node also warns if its peers dial the wrong address or cannot reach it. `background.py` starts the coroutines here
+once the node serves clients.
+"""
 
 import asyncio
 import contextlib
@@ -33,11 +37,14 @@ _WAITING_REPORT_S: Final = 5.0
 
 
 async def announce_ready(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
-    """Log that the node is ready once the member list shows its name and URLs, as etcd does, or else why it is not."""
+    """Publish this node's name and URLs in the member list and then, as etcd does, log that the node is ready.
+
+    A joining voter also waits for its promotion. Until the node is ready, log periodically what it is waiting for.
+    """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
-    def is_joining() -> bool:  # such a member is listed without a name
+    def is_joining() -> bool:  # a joining member is listed without a name
         return acceptor_id in node.configuration().promoting or acceptor_id in node.status().pending_voters
 
     def report() -> None:
@@ -61,7 +68,7 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
     finally:
         timer.cancel()
 
-    command = await run_in_own_thread(_client_command, config)  # which looks for certificate files
+    command = await run_in_own_thread(_client_command, config)  # it checks for certificate files, which may block
     logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": command})
 
 
@@ -104,7 +111,10 @@ def _client_command(config: ServerConfig) -> str:
 
 
 def _advise_on_moved_members(config: ServerConfig, configuration: ClusterConfiguration) -> str:
-    """Say how members find each other again, with the addresses from `--peers` if those differ from the stored ones."""
+    """Return advice for the operator on how to reconnect members whose addresses have changed.
+
+    If the flags give other nodes new addresses, the advice spells out the whole `--peer-addresses` value.
+    """
     stored = {node_id_of(member): address for member, address in configuration.addresses.items()}
     given = {node_id: str(address) for node_id, address in (config.peers | config.peer_addresses).items()}
     addresses = {node_id: given.get(node_id, address) for node_id, address in stored.items()}
@@ -150,26 +160,27 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     should_update = config.node_id in config.peer_addresses or is_alone_and_unreachable
 
     while True:
-        listed = node.configuration().addresses.get(acceptor_id, address)
-        if listed == address:
+        listed_address = node.configuration().addresses.get(acceptor_id, address)
+        if listed_address == address:
             return
         if not should_update:
-            may_listen_there = is_wildcard_host or listed in map(str, config.peer_listeners)
+            may_listen_there = is_wildcard_host or listed_address in map(str, config.peer_listeners)
             if config.peer_listeners and not may_listen_there:
-                _warn_of_other_address(config, node.configuration(), listed)
+                _warn_of_other_address(config, node.configuration(), listed_address)
             return
 
         with contextlib.suppress(ApiError):
             outcome = await node.change_members(UpdateMember(config.node_id, address))
             refusal = outcome.refusal
             if refusal is None:
-                logger.info("updated this node's peer address", extra={"address": address, "previous": listed})
+                logger.info("updated this node's peer address", extra={"address": address, "previous": listed_address})
                 return
             logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
         await asyncio.sleep(_PUBLISH_RETRY_S)
 
 
 def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfiguration, listed: str) -> None:
+    """Warn that the member list has this node at `listed`, where it does not listen, and suggest a remedy."""
     if config.uses_etcd_flags:
         remedy = "if it has moved, run 'etcdctl member update'"
     elif len(configuration.members) == 1:

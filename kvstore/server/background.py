@@ -1,4 +1,4 @@
-"""The tasks that accompany a node while it serves clients."""
+"""The background tasks of a node. `Server.start` starts them last, once the node serves clients."""
 
 import asyncio
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from kvstore.server.storage import Storage
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.supervisor import Work
 
-_FILE_CHECK_S: Final = 0.5
+_FILE_CHECK_S: Final = 0.5  # how often to check that the node's files still exist
 
 
 def background_tasks(
@@ -40,17 +40,21 @@ def background_tasks(
     acceptor_id = storage.log.acceptor_id
     tasks: dict[str, Work] = {}
     if config.embedded_socket is not None:
+        # Let the clients of an embedded store answer gets themselves.
         tasks["row table"] = RowPublisher(node, running.serving, directory.path).run()
     return tasks | {
         # Bring this node's name, URLs and peer address up to date in the replicated member list.
         "publish": announce_ready(config, node, acceptor_id),
         "peer address": publish_peer_address(config, node, acceptor_id),
+        # Watch the disk and the node's files.
         "disk space": report_low_space(storage.disk_space, node),
         "readers": leave_stuck_readers(node, directory.state, storage.disk_space),
         "files": _fail_without_files(directory, config.embedded_socket, fail),
+        # Look for corruption in the stored data.
         "scrub": scrub(directory.state, node.read_decided, node.replica.status),
         # An operator may have left a new root password in the data directory while the node was stopped.
         "root password": apply_root_password_reset(config.data_dir, node, audit),
+        # Warn the operator of network problems.
         "reachability": warn_while_unreachable(config, transport),
         "slow links": warn_of_slow_links(node.replica, config.election_timeout_ms / 1000),
     }
@@ -59,8 +63,11 @@ def background_tasks(
 async def _fail_without_files(
     directory: DataDirectory, embedded_socket: Address | None, fail: Callable[[BaseException], None]
 ) -> None:
-    """Fail once another program has deleted a file that the node needs. The log also checks at each write."""
-    # The users of an embedded node restart it, and it then binds its socket again.
+    """Call `fail` once another program has deleted or moved a file that the node needs.
+
+    The acceptor log also checks for its files at each write, but an idle node does not write.
+    """
+    # Failing also repairs a deleted socket: the clients of an embedded node restart the node, which binds it again.
     sockets = [Path(embedded_socket.host.removeprefix(unix.SCHEME))] if embedded_socket else []
     while True:  # polls, because there is no portable event for a deletion
         missing = directory.find_missing(directory.state, *sockets)

@@ -1,4 +1,8 @@
-"""The client port of a starting node. It opens early, so that the probes answer however long the start takes."""
+"""Opens the client port of a starting node.
+
+`Server.start` opens the port before the node joins its cluster, so that health probes such as `/readyz` get an answer
+however long the start takes. Until the last step of the start, client calls are refused with the current step.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -22,19 +26,19 @@ from kvstore.state.store import Phase
 
 
 class ClientPort(NamedTuple):
-    """A frontend that listens, with what it serves at `/metrics`. It has no API methods yet."""
+    """The server that listens for clients (`frontend`), and its metrics. The API methods are added later."""
 
     frontend: Frontend
-    metrics: CollectorRegistry
+    metrics: CollectorRegistry  # the registry behind `/metrics`
     request_metrics: RequestMetrics
-    no_node_metrics: NoNodeMetrics
+    no_node_metrics: NoNodeMetrics  # a placeholder in `metrics` until the `Node` exists
 
     def show_start_step(self, step: StartStep) -> None:
-        """Give `step` as the reason for refusing calls. Once there is a node, its `Serving` decides instead."""
+        """Give `step` as the reason for refusing calls. Once the `Node` exists, use `Serving.set_start_step`."""
         self.frontend.set_state(serving_state(NodeFacts(step)))
 
     def show_node_metrics(self, node_metrics: NodeMetrics) -> None:
-        """Replace the metrics which say that there is no node."""
+        """Replace the placeholder metrics with the metrics of the newly created `Node`."""
         self.metrics.unregister(self.no_node_metrics)
         self.metrics.register(node_metrics)
 
@@ -43,7 +47,10 @@ class ClientPort(NamedTuple):
 async def open_client_port(
     config: ServerConfig, storage: Storage, tls: NodeTls, supervisor: Supervisor, *, owns_process: bool
 ) -> AsyncIterator[ClientPort]:
-    """Listen for clients and probes, or raise `ConfigError`. See `Server` for `owns_process`."""
+    """Listen for clients and probes for the duration of the block. Raise `ConfigError` if a port cannot be bound.
+
+    Set `owns_process` if nothing else runs in this process. The process's growth then counts as memory of the clients.
+    """
     store = storage.store
     scheduler = Scheduler(
         memory_max=config.client_memory_max_bytes,

@@ -1,4 +1,9 @@
-"""Node configuration: parses and validates the settings from flags, environment variables and a TOML file."""
+"""Node configuration: parses and validates the settings from flags, environment variables and a TOML file.
+
+`ServerConfig.build` first collects the settings in a mutable namespace, called `given` throughout this module. The
+`_resolve_*` functions then replace the raw values in `given` by parsed values, and add the derived fields. Finally,
+`given` becomes the frozen `ServerConfig`.
+"""
 
 import errno
 import math
@@ -40,7 +45,9 @@ WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
 
 _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
-_QUIET_HISTORY_MIB = 32  # at most 275,000 rows, which add less than a second to a start
+# By default, this much history is kept however old it is. That is at most 275,000 rows, which add less than a second to
+# a start.
+_QUIET_HISTORY_MIB = 32
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
@@ -71,10 +78,12 @@ def load_toml(path: Path) -> dict[str, Any]:
 
 
 def _parse_quota(size_bytes: int, **_: str) -> int | None:
+    """Return the quota in bytes, or None if a value of 0 or less disables it."""
     return size_bytes if size_bytes > 0 else None
 
 
 def _parse_threshold(text: str, *, flag: str) -> float:
+    """Parse a duration in seconds, where 0 means "never" and becomes inf."""
     return parse_duration(text, flag=flag) or math.inf
 
 
@@ -86,6 +95,7 @@ def _parse_progress_interval(text: str, *, flag: str) -> float:
 
 
 def _check_audit_log(path: Path, *, flag: str) -> Path:
+    """Return `path` if it can be written, creating the file if necessary. Otherwise raise `ConfigError`."""
     try:
         if path != Path("-"):
             descriptor = open_unplanted(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK)
@@ -320,14 +330,16 @@ class ServerConfig:
 
     # Derived from the settings, or set by `kvstore-etcd`
     may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
-    needs_data: bool  # it may have peers that --peers does not list, so it must not start empty (One cluster)
+    # If true, the node refuses to start empty: it may have peers that --peers does not list, and would found a second
+    # cluster.
+    needs_data: bool
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
     plaintext_addresses: frozenset[Address]  # client and metrics addresses exempt from `client_tls`
     listen_peer_flag: str  # the flag that `listen_peer` came from
     name: str = ""  # member name; "node<id>" if empty
-    extra_listen_client: tuple[Address, ...] = ()
-    extra_listen_peer: tuple[Address, ...] = ()
+    extra_listen_client: tuple[Address, ...] = ()  # the addresses after the first
+    extra_listen_peer: tuple[Address, ...] = ()  # the addresses after the first
     cluster_token: str = ""  # must be equal on all nodes
 
     @property
@@ -338,8 +350,8 @@ class ServerConfig:
     @property
     def advertise_peer(self) -> Address:
         """This node's peer address, with a wildcard host replaced by an address of this machine."""
-        own = (self.peers | self.peer_addresses)[self.node_id]
-        return Address(default_host(), own.port) if is_wildcard(own.host) else own
+        address = (self.peers | self.peer_addresses)[self.node_id]
+        return Address(default_host(), address.port) if is_wildcard(address.host) else address
 
     @property
     def client_listeners(self) -> tuple[Address, ...]:
@@ -366,11 +378,11 @@ class ServerConfig:
 
     @property
     def finalizes_upgrades(self) -> bool:
-        """Whether to raise the cluster version without a request. An embedded node has no operator to make one."""
+        """Whether to raise the cluster version without a request. An embedded node has no operator to ask for it."""
         return self.embedded_socket is not None and not self.hold_cluster_version
 
     def find_local_client_port(self) -> int:
-        """Return a plaintext client port on the address at which this machine reaches the peer port, or 0."""
+        """Return a plaintext client port that shares its host with this node's peer port, or 0 if there is none."""
         if self.listen_peer is None or self.client_tls is not None:
             return 0
         peer = DEFAULT_PEER if is_wildcard(self.listen_peer.host) else self.listen_peer
@@ -443,7 +455,7 @@ def _check_membership_flags(given: SimpleNamespace) -> None:
 
 
 def _resolve_addresses(given: SimpleNamespace) -> None:
-    """Replace the settings of members and listeners in `given` by the values of their `ServerConfig` fields."""
+    """Parse and complete the node id, the data directory, and the peer and client addresses in `given`."""
     is_alone = not any((given.peers, given.join, given.listen_peer, given.given_advertise_peer, given.peer_addresses))
     given_id = given.node_id
     given.node_id = NodeId(1 if given_id is None else given_id)
@@ -471,36 +483,36 @@ def _resolve_addresses(given: SimpleNamespace) -> None:
 
 
 def _resolve_peer_addresses(given: SimpleNamespace, given_id: NodeId | None) -> None:
-    """Set `peers`, `peer_addresses` and `listen_peer`."""
+    """Set `peers`, `peer_addresses` and `listen_peer` in `given`. `given_id` is None if `--id` was omitted."""
     node_id = given.node_id
-    listen = Address.parse(given.listen_peer, flag="--listen-peer") if given.listen_peer else None
-    moved = _parse_moved_peers(given)
-    own = moved.get(node_id)
-    given.listen_peer_flag = _listen_peer_flag(given, has_moved=own is not None)
-    if own is None and listen is not None and not is_wildcard(listen.host):
-        own = listen
+    listen_address = Address.parse(given.listen_peer, flag="--listen-peer") if given.listen_peer else None
+    overrides = _parse_moved_peers(given)
+    own_address = overrides.get(node_id)
+    given.listen_peer_flag = _listen_peer_flag(given, has_moved=own_address is not None)
+    if own_address is None and listen_address is not None and not is_wildcard(listen_address.host):
+        own_address = listen_address
 
     if given.peers is not None:
-        given.peers = resolve_peers(given.peers, node_id=given_id, own=own)
+        given.peers = resolve_peers(given.peers, node_id=given_id, own=own_address)
     else:
-        _check_start_without_peers(given, has_address=bool(listen or own))
-        if own is not None:
-            moved[node_id] = own
-        given.peers = {node_id: own or listen or DEFAULT_PEER}
-    given.peer_addresses = moved
-    given.listen_peer = listen or (given.peers | moved)[node_id]
+        _check_start_without_peers(given, has_address=bool(listen_address or own_address))
+        if own_address is not None:
+            overrides[node_id] = own_address
+        given.peers = {node_id: own_address or listen_address or DEFAULT_PEER}
+    given.peer_addresses = overrides
+    given.listen_peer = listen_address or (given.peers | overrides)[node_id]
 
 
 def _parse_moved_peers(given: SimpleNamespace) -> dict[NodeId, Address]:
     """Return the addresses from `--peer-addresses` and `--advertise-peer`, which override those in `--peers`."""
-    moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
+    overrides = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
     if given.given_advertise_peer:
         advertised = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
-        listed = moved.get(given.node_id, advertised)
+        listed = overrides.get(given.node_id, advertised)
         if listed != advertised:
             raise ConfigError(f"--advertise-peer is {advertised}, but --peer-addresses has {listed} for this node")
-        moved[given.node_id] = advertised
-    return moved
+        overrides[given.node_id] = advertised
+    return overrides
 
 
 def _listen_peer_flag(given: SimpleNamespace, *, has_moved: bool) -> str:
@@ -532,6 +544,7 @@ def _check_start_without_peers(given: SimpleNamespace, *, has_address: bool) -> 
 
 
 def _resolve_client_listeners(given: SimpleNamespace, *, has_id: bool, is_alone: bool) -> list[Address]:
+    """Return the addresses on which to listen for clients. `is_alone` means that no flag mentions any peer address."""
     if given.listen_client is not None:
         clients = [Address.parse_listener(text, flag="--listen-client") for text in given.listen_client.split(",")]
     elif given.embedded_socket and is_alone:
@@ -564,6 +577,7 @@ def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
 
 
 def _check_has_no_peers(data_dir: Path) -> None:
+    """Raise `ConfigError` if the directory belongs to a cluster of several members, which needs a peer port."""
     meta = try_read_meta(data_dir / "acceptor.db", immutable=True)
     if meta is None or meta.cluster_info is None:
         return
@@ -576,6 +590,7 @@ def _check_has_no_peers(data_dir: Path) -> None:
 
 
 def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
+    """Parse `--auto-compaction-retention`. Only the default adapts to the history's size and to the quotas."""
     if not retention:
         default = _parse_retention(mode, _DEFAULT_RETENTION_BY_MODE[mode])
         return replace(default, quiet_bytes=_QUIET_HISTORY_MIB << 20, yields_to_quota=True)

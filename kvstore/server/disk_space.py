@@ -1,4 +1,7 @@
-"""Acts on `kvstore.acceptor_log.space`: reports low space while the node runs, and waits for room to start."""
+"""Reacts to low disk space: a running node reports an impairment, and a starting node waits for room.
+
+`DiskSpace`, from `kvstore.acceptor_log.space`, measures the free space and decides whether it is enough.
+"""
 
 import asyncio
 import logging
@@ -30,7 +33,10 @@ async def report_low_space(space: DiskSpace, node: Node) -> None:
 
 
 async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -> None:
-    """Wait until the node has room to open its databases. Meanwhile, the probes and the console give the reason."""
+    """Wait until the node has room to open its databases.
+
+    While waiting, open the client port only to serve metrics, and to show the reason in health probes and the console.
+    """
     reason = space.reason_not_to_start(monotonic_clock())
     if reason is None:
         return

@@ -1,6 +1,7 @@
 """A thread that waits for the disk, so that the event loop need not.
 
-A job should be a system call or a few SQLite statements: after each, the thread must win the GIL from a busy loop.
+`Node` uses one such thread to sync the log, and another to checkpoint the state. A job should consist of one system
+call or a few SQLite statements, because after each call the thread must win the GIL back from a busy event loop.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import TypeAlias
 
-_Done: TypeAlias = Callable[[Exception | None], None]
+_Done: TypeAlias = Callable[[Exception | None], None]  # receives the job's exception, or None on success
 
 
 class DiskThread:
@@ -17,8 +18,8 @@ class DiskThread:
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
-        self._jobs: SimpleQueue[tuple[Callable[[], None], _Done] | None] = SimpleQueue()
-        self._begun: SimpleQueue[None] = SimpleQueue()
+        self._jobs: SimpleQueue[tuple[Callable[[], None], _Done] | None] = SimpleQueue()  # None ends the thread
+        self._begun: SimpleQueue[None] = SimpleQueue()  # gets an item whenever the thread picks up a job
         self._is_busy = False
         self._thread = threading.Thread(target=self._run_jobs, name=name, daemon=True)
         self._thread.start()
@@ -29,11 +30,11 @@ class DiskThread:
         self._is_busy = True
         self._jobs.put((job, on_done))
         # Hand over the GIL until the job waits for the disk. Otherwise the job would begin only when the loop next
-        # waits, which costs a lone put 4 % on a disk that takes 2 ms.
+        # waits, which makes a single put 4 % slower on a disk whose sync takes 2 ms.
         self._begun.get()
 
     def close(self) -> None:
-        """Wait until the job has ended, so that the caller can close its files."""
+        """Stop the thread. Block until the current job has ended, so that the caller can then close the job's files."""
         self._jobs.put(None)
         self._thread.join()
 
@@ -48,5 +49,6 @@ class DiskThread:
                 self._report(on_done, None)
 
     def _report(self, on_done: _Done, error: Exception | None) -> None:
+        """Mark the job as ended, and schedule `on_done` on the event loop. This runs on the disk thread."""
         self._is_busy = False
         self._loop.call_soon_threadsafe(on_done, error)

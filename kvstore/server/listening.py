@@ -1,4 +1,8 @@
-"""Checks and binds a node's ports, with errors that name the flag to correct."""
+"""Checks and binds a node's ports, with errors that name the flag to correct.
+
+`Server.start` calls `check_ports` before it writes anything to disk, and binds the ports later. A node that cannot run,
+for example because its disk is full, uses `serving_probes_only` to keep answering health probes.
+"""
 
 import contextlib
 import logging
@@ -21,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 async def check_ports(config: ServerConfig) -> None:
     """Raise `ConfigError` if a port cannot be bound, and warn about ports that expose plaintext."""
-    await run_in_own_thread(_check_ports, config)  # which resolves names
+    await run_in_own_thread(_check_ports, config)  # resolving names may block
 
 
 def _check_ports(config: ServerConfig) -> None:
@@ -35,6 +39,7 @@ def _check_ports(config: ServerConfig) -> None:
 
 
 def _check_port(config: ServerConfig, address: Address, *, flag: str) -> None:
+    """Raise `ConfigError` if `address`, which came from `flag`, cannot be bound."""
     problem = check_bind(str(address))
     if not problem:
         return
@@ -49,7 +54,7 @@ def _check_port(config: ServerConfig, address: Address, *, flag: str) -> None:
 
 
 def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
-    """Propose a free client port, if another port would help."""
+    """Return a remedy that names a free client port, or an empty tuple if another port would not help."""
     host = config.listen_client.host
     if config.uses_etcd_flags:  # `kvstore-etcd` has no --listen-client
         return ()
@@ -58,7 +63,7 @@ def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
     if any(check_bind(str(address)) for address in config.peer_listeners):  # this node is probably running already
         return ()
 
-    # Skip as many ports as there are nodes, because those that have yet to start will want theirs.
+    # Skip as many ports as there are nodes, because the nodes that have yet to start need their own ports.
     ports = standard_client_ports(config.peers.values(), NodeId(config.node_id + len(config.peers)))
     for port in ports:
         candidate = f"{host}:{port}"
@@ -84,7 +89,9 @@ async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeT
 async def serving_probes_only(
     config: ServerConfig, tls: NodeTls, reason: str, metrics: CollectorRegistry | None = None
 ) -> AsyncIterator[Callable[[str], None]]:
-    """Stand in for a node that does not run: be live but not ready, and give HTTP clients and the console `reason`.
+    """Serve health probes in place of a node that is not running.
+
+    The probes report the node as live but not ready. HTTP clients and the console are told `reason`.
 
     Yields:
         A function that changes the reason.

@@ -26,6 +26,7 @@ from typing import Final, Literal
 
 LogFormat = Literal["text", "json"]
 
+# The standard attributes of a record. Any other attribute is a field to print.
 _RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 _NEEDS_NO_QUOTES: Final = re.compile(r'[^\s"=\\]+')
 
@@ -41,14 +42,16 @@ def configure_logging(*, level: str, log_format: LogFormat, node_id: int) -> Non
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter(log_format, node_id))
     handler.addFilter(RateLimit())
-    # Libraries never log at DEBUG, where they print what passes through them: hpack, for one, prints tokens.
-    lowest = logging.getLevelNamesMapping()[level.upper()]
-    logging.basicConfig(level=max(lowest, logging.INFO), handlers=[handler], force=True)
-    logging.getLogger("kvstore").setLevel(lowest)
+    # Keep libraries at INFO or above. At DEBUG they print the data that they handle: hpack prints auth tokens.
+    lowest_level = logging.getLevelNamesMapping()[level.upper()]
+    logging.basicConfig(level=max(lowest_level, logging.INFO), handlers=[handler], force=True)
+    logging.getLogger("kvstore").setLevel(lowest_level)
 
 
 @dataclass(slots=True)
 class _Bucket:
+    """The token bucket of one call site. `suppressed` counts the lines dropped since the last line that passed."""
+
     tokens: float
     updated_at: float
     suppressed: int = 0
@@ -98,6 +101,8 @@ class RateLimit(logging.Filter):
 
 
 class _Formatter(logging.Formatter):
+    """Formats a record and its `extra` fields as key=value text or as a JSON object."""
+
     def __init__(self, log_format: LogFormat, node_id: int) -> None:
         super().__init__()
         self._log_format = log_format
@@ -110,10 +115,10 @@ class _Formatter(logging.Formatter):
         traceback = self.formatException(record.exc_info) if record.exc_info else ""
 
         if self._log_format == "json":
-            common = {"time": timestamp, "level": record.levelname.lower(), "message": record.getMessage()}
+            common_fields = {"time": timestamp, "level": record.levelname.lower(), "message": record.getMessage()}
             if traceback:
                 fields["exception"] = traceback
-            return json.dumps(common | fields)
+            return json.dumps(common_fields | fields)
 
         pairs = " ".join(f"{key}={_quote(value)}" for key, value in fields.items())
         line = f"{timestamp} {record.levelname:<7} {_escape(record.getMessage())} {pairs}"
@@ -138,6 +143,7 @@ def _scalar(value: object) -> str | float | None:
 
 
 def _quote(value: str | float | None) -> str:
+    """Format a field's value for a text line: a simple string as it is, and anything else as JSON."""
     if isinstance(value, str) and value.isprintable():
         return value if _NEEDS_NO_QUOTES.fullmatch(value) else json.dumps(value, ensure_ascii=False)
     return json.dumps(value)

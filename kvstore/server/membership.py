@@ -1,4 +1,8 @@
-"""Makes a starting node a member of its cluster, and opens its peer port. `startup` makes the network calls."""
+"""Step 2 of `Server.start`: makes a starting node a member of its cluster, and opens its peer port.
+
+A restarted node finds its cluster in its acceptor log. A new node either joins a running cluster, or *bootstraps*
+(founds) a cluster together with its initial peers. `startup.py` makes the network calls for all three cases.
+"""
 
 import asyncio
 import secrets
@@ -30,7 +34,7 @@ from kvstore.system.platform import boot_id, monotonic_clock
 from kvstore.system.release import RELEASE
 from kvstore.system.threads import run_in_own_thread
 
-_PEER_GRACE_S: Final = 0.5
+_PEER_GRACE_S: Final = 0.5  # how long peer connections may take to finish their work when the node stops
 
 
 class JoinedCluster(NamedTuple):
@@ -39,10 +43,11 @@ class JoinedCluster(NamedTuple):
     Attributes:
         cluster: The cluster as the node's log described it at the start.
         is_new: Whether the node has founded or joined the cluster in this start.
-        transport: Listens, but only tells callers who this node is until it is connected.
+        transport: The peer transport. It already listens, but until `connect` is called, it only tells callers who this
+            node is.
         startup: Fetches the state from the other members, if the node needs that.
         start_id: A random number by which peers tell this start of the node from all others.
-        clock: The cluster's time, as this node's clock and the peers' handshakes tell it.
+        clock: The cluster's time, computed from this node's clock and the readings in the peers' handshakes.
     """
 
     cluster: ClusterInfo
@@ -64,7 +69,9 @@ async def join_cluster(
     rng: Random,
     message_filter: MessageFilter | None,
 ) -> AsyncIterator[JoinedCluster]:
-    """Join or found a cluster unless the log names one, for as long as that takes. `port` shows what is awaited.
+    """Join or found a cluster, unless the log already names a cluster. Keep the peer port open during the block.
+
+    There is no timeout. Meanwhile, the client port `port` tells clients and probes what the node is waiting for.
 
     Raises:
         ClusterMismatch: If the node's settings or data do not match the cluster.
@@ -72,7 +79,7 @@ async def join_cluster(
     """
     log = storage.log
     store = storage.store
-    local_client_port = await run_in_own_thread(config.find_local_client_port)  # which resolves names
+    local_client_port = await run_in_own_thread(config.find_local_client_port)  # resolving names may block
     startup = Startup(config, log, store, tls, on_step=port.show_start_step)
     is_new = log.cluster_info is None
     async with AsyncExitStack() as resources:
@@ -88,7 +95,7 @@ async def join_cluster(
         bootstrap = _create_bootstrap(config, storage)
         start_id = secrets.randbits(64)
         clock = _create_clock(config)
-        addresses = {node_id: str(address) for node_id, address in config.peer_addresses.items()}
+        address_overrides = {node_id: str(address) for node_id, address in config.peer_addresses.items()}
         transport = PeerTransport(
             handle_hello=bootstrap.handle_hello,
             # The handshake introduces this node to a peer by the identity that is stored in its log.
@@ -99,11 +106,11 @@ async def join_cluster(
             connector=Connector(tls.peer),
             certificate_checker=PeerCertificateChecker(
                 bootstrap.peers,
-                addresses,
+                address_overrides,
                 has_name_allowlist=_has_name_allowlist(config),
                 is_unprivileged_user=partial(_is_unprivileged_user, config, store),
             ),
-            address_overrides=addresses,
+            address_overrides=address_overrides,
             rng=rng,
             message_filter=message_filter,
             spawn=supervisor.spawn,
@@ -123,7 +130,7 @@ async def join_cluster(
 async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: Supervisor) -> AsyncIterator[None]:
     """Compare the flags with the cluster, continuing in the background if some node is slow to answer.
 
-    A sole member waits, because it may be an old copy that would found a second cluster.
+    A sole member waits for the result, because its data directory may be an old copy that would found a second cluster.
     """
     check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
     try:
@@ -141,11 +148,11 @@ async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: 
 def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstrap:
     """Create the bootstrap's state machine. A member needs it too, to answer peers that are still bootstrapping."""
     cluster = storage.log.cluster_info
-    listed = {node_id: str(address) for node_id, address in config.peers.items()}
+    configured_peers = {node_id: str(address) for node_id, address in config.peers.items()}
     return ClusterBootstrap(
         node_id=config.node_id,
         storage_id=storage.log.identity.storage_id,
-        peers=listed if cluster is None else cluster.peers,
+        peers=configured_peers if cluster is None else cluster.peers,
         cluster_token=config.cluster_token,
         restored_from=describe_restored_backup(storage.connection),
         identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),

@@ -1,4 +1,8 @@
-"""Tuning of Python's garbage collector and the C allocator for a server process that runs for months."""
+"""Tuning of Python's garbage collector and the C allocator for a server process that runs for months.
+
+`tune_gc_and_malloc` is called once per process. `process_memory` lets the scheduler in `kvstore.callers` measure the
+process's memory. To *trim* the heap is to return its free pages to the kernel, which is done only with glibc.
+"""
 
 import asyncio
 import ctypes
@@ -13,8 +17,11 @@ from typing import Final
 from kvstore.callers import ProcessMemory
 
 _RELEASE_INTERVAL_MIN_S: Final = 30.0
-_RELEASE_CPU_SHARE_MAX: Final = 0.0005  # a collection blocks the event loop, and takes longer with more keys
-_TRIM_TIME_SHARE_MAX: Final = 0.1  # near the limit, the gauge asks for a trim at every measurement
+# The share of CPU time for full collections. They block the event loop, and take longer with more keys.
+_RELEASE_CPU_SHARE_MAX: Final = 0.0005
+# The share of time for trims on request. Near the clients' memory limit, every measurement requests a trim.
+_TRIM_TIME_SHARE_MAX: Final = 0.1
+
 # Parameters of mallopt(3).
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
@@ -41,7 +48,11 @@ def tune_gc_and_malloc(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
-    """Free long-lived reference cycles, such as closed connections. `tune_gc_and_malloc` makes full GC runs rare."""
+    """Run a full collection, trim the heap, and schedule the next call.
+
+    With the thresholds of `tune_gc_and_malloc`, Python rarely runs a full collection by itself, so long-lived reference
+    cycles such as closed connections would pile up.
+    """
     start = time.thread_time()
     gc.collect()
     _trim_heap()
@@ -56,13 +67,16 @@ def _trim_heap() -> None:
 
 
 def process_memory(excluded_bytes: Callable[[], int]) -> ProcessMemory | None:
-    """Measure this process without its mapped files and without `excluded_bytes`. Return None except on Linux."""
+    """Return the functions that measure and trim this process's memory, or None on systems other than Linux.
+
+    The measurement is the resident size, minus mapped files and minus `excluded_bytes()`.
+    """
     if (statm := _open_statm()) is None:
         return None
 
     def resident_bytes() -> int:
-        _size, resident, shared, _rest = os.pread(statm, 128, 0).split(maxsplit=3)
-        return (int(resident) - int(shared)) * mmap.PAGESIZE - excluded_bytes()
+        _size, resident_pages, shared_pages, _rest = os.pread(statm, 128, 0).split(maxsplit=3)
+        return (int(resident_pages) - int(shared_pages)) * mmap.PAGESIZE - excluded_bytes()
 
     next_trim_at = 0.0
 
@@ -79,7 +93,10 @@ def process_memory(excluded_bytes: Callable[[], int]) -> ProcessMemory | None:
 
 @cache
 def _open_statm() -> int | None:
-    """Keep the file open: a flood of connections may leave no descriptor to open it with."""
+    """Return a descriptor of `/proc/self/statm`, or None if the file cannot be opened.
+
+    The file stays open, because a flood of connections may later leave no free descriptor.
+    """
     try:
         return os.open("/proc/self/statm", os.O_RDONLY)
     except OSError:

@@ -1,7 +1,8 @@
 """The node's Prometheus metrics for consensus, storage and peers. `docs/reference/metrics.md` describes them.
 
-A metric has etcd's name if etcd has one with the same meaning, so that existing alerts and dashboards work. Values are
-read when Prometheus asks for them. `/metrics` needs no login, so they must be cheap to read and reveal no keys.
+A metric has etcd's name if etcd has a metric with the same meaning, so that existing alerts and dashboards work. Values
+are read when Prometheus asks for them. `/metrics` needs no login, so the values must be cheap to read and reveal no
+keys.
 
 As in etcd, metric names call a slot an "entry", and call it "committed" once it is decided.
 """
@@ -107,7 +108,7 @@ class ServerMetrics(Collector):
 
 
 class NoNodeMetrics(Collector):
-    """Stands in for `NodeMetrics` while there is no node, for the reason that `state` gives."""
+    """Stands in for `NodeMetrics` until the `Node` exists. `state` says whether it is starting or lacks disk space."""
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
@@ -142,7 +143,7 @@ class NodeMetrics(Collector):
         node = self._node
         replica = self._node.replica
         status = replica.status()
-        log = self._log.stats()
+        log_stats = self._log.stats()
         hash_prefix = int.from_bytes(node.store.state_hash[:4], "big")
 
         yield from _state_metrics(self._state(), node)
@@ -154,15 +155,15 @@ class NodeMetrics(Collector):
             ("etcd_server_proposals_pending", "Writes waiting for their result.", replica.writes.pending_count),
             ("kvstore_cluster_voters", "Voting members of the cluster.", len(node.configuration().voters)),
             ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),
-            ("kvstore_log_records", "Records in the log.", log.records),
-            ("kvstore_log_size_bytes", "Size of the log.", log.bytes_on_disk),
+            ("kvstore_log_records", "Records in the log.", log_stats.records),
+            ("kvstore_log_size_bytes", "Size of the log.", log_stats.bytes_on_disk),
         )
 
         for name, description, value in (
             ("etcd_server_leader_changes_seen", "Elections whose winner this node has seen.", node.leader_changes),
             ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
             ("kvstore_early_compactions", "Compactions proposed to stay below a quota.", replica.compactor.early_count),
-            ("kvstore_log_commits", "Log commits, each synced to disk.", log.commits),
+            ("kvstore_log_commits", "Log commits, each synced to disk.", log_stats.commits),
             ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", node.dropped_messages),
         ):
             yield CounterMetricFamily(name, description, value)
@@ -174,6 +175,7 @@ class NodeMetrics(Collector):
 
 
 def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
+    """Yield the node's state, impairments and roles. Without a `node`, all impairments and roles are 0."""
     has_leader = False
     is_leader = False
     is_learner = False
@@ -189,8 +191,8 @@ def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
     states = {candidate.value: candidate is state for candidate in NodeState}
     yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
 
-    active = () if node is None else node.health.impairments
-    impairments = {kind.name.lower(): kind in active for kind in Impairment if kind is not Impairment.NONE}
+    active_impairments = () if node is None else node.health.impairments
+    impairments = {kind.name.lower(): kind in active_impairments for kind in Impairment if kind is not Impairment.NONE}
     yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
     yield from _gauges(
         ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
@@ -223,6 +225,7 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
 
 
 def _peer_tls_mode(config: ServerConfig) -> str:
+    """Return the value of `--peer-tls-mode` that the settings amount to, or "off" without TLS."""
     tls = config.peer_tls
     if tls is None:
         return "off"
@@ -251,20 +254,20 @@ def _store_metrics(store: StoreReader, quota: Quota) -> Iterator[Metric]:
         "kvstore_corruption_alarms", "CORRUPT alarms applied.", store.alarms.corrupt_activation_count
     )
 
-    active = {member.alarm for member in store.alarms.all()}
-    alarms = {AlarmType.Name(alarm): alarm in active for alarm in (NOSPACE, CORRUPT)}
+    active_alarms = {member.alarm for member in store.alarms.all()}
+    alarms = {AlarmType.Name(alarm): alarm in active_alarms for alarm in (NOSPACE, CORRUPT)}
     yield _gauge_by("alarm", "kvstore_alarm_active", "1 while any member has this alarm.", alarms)
 
 
 def _replication_metrics(replica: Replica) -> Iterator[Metric]:
-    """Yield what heartbeat replies say about the other members. Only the leader gets those."""
+    """Yield each peer's lag and the cluster's failure tolerance. Only the leader has these, from heartbeat replies."""
     if (progress := replica.progress()) is None:
         return
     now = monotonic_clock()
     status = replica.status()
 
     lags = {}
-    ages = {}
+    reply_ages_s = {}
     for member in replica.membership.configuration.members:
         if member == status.acceptor_id:
             continue
@@ -272,9 +275,9 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
         peer = str(node_id_of(member))
         report = progress.reports.get(member)
         if report is None:
-            ages[peer] = now - progress.leader_since
+            reply_ages_s[peer] = now - progress.leader_since
             continue
-        ages[peer] = now - report.sent_at
+        reply_ages_s[peer] = now - report.sent_at
 
         # `lag_slots` is the lag when the reply arrived. Slots decided since then count as lag only if the peer has
         # stopped answering; a healthy peer has merely had no chance to report them yet.
@@ -283,12 +286,12 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
             lag_slots = status.decided_end - report.decided_end
         lags[peer] = max(0, lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
-    yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", ages)
+    yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", reply_ages_s)
 
     working = {member for member, verdict in live_verdicts(progress, now).items() if verdict.votes}
     # During a membership change, both the old and the new voters need a quorum.
     configurations = [entry.configuration for entry in replica.configurations()]
-    tolerance = min(len(working.intersection(each.voters)) - each.quorum_size for each in configurations)
+    tolerance = min(len(working.intersection(config.voters)) - config.quorum_size for config in configurations)
     yield GaugeMetricFamily("kvstore_cluster_failure_tolerance", "Further voters that may fail.", tolerance)
 
 
@@ -323,11 +326,13 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
 
 
 def _gauges(*rows: tuple[str, str, float]) -> Iterator[Metric]:
+    """Yield an unlabelled gauge for each (name, description, value) row."""
     for name, description, value in rows:
         yield GaugeMetricFamily(name, description, value)
 
 
 def _gauge_by(label: str, name: str, description: str, values: Mapping[str, float]) -> Metric:
+    """Return a gauge with a single `label`, and a sample for each label value in `values`."""
     family = GaugeMetricFamily(name, description, labels=[label])
     for label_value, value in values.items():
         family.add_metric([label_value], value)

@@ -74,14 +74,14 @@ logger = logging.getLogger(__name__)
 
 _Entries = tuple[DecidedEntry, ...]
 
-_HANDOVER_TIMEOUT_S = 2.0
+_HANDOVER_TIMEOUT_S = 2.0  # the longest wait in `wait_for_handover`
 
 _APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
-_GATHER_REQUESTS_MAX = 512
+_GATHER_REQUESTS_MAX = 512  # collecting also stops after this many new requests
 _INBOX_MAX = 65536  # queued peer messages and events
-_BACKUPS_MAX = 8  # each holds a few frames in memory
+_BACKUPS_MAX = 8  # concurrent backup downloads, each of which holds a few frames in memory
 # As in etcd, streams that require a leader end once the node has had none for this many election timeouts.
 _ELECTION_GRACE_TIMEOUTS = 3
 
@@ -147,22 +147,22 @@ class Node(ClientRequests):
         self._disk_threads = ExitStack()
         self._transport = transport
         self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
-        self._connected = frozenset({log.acceptor_id})
+        self._connected = frozenset({log.acceptor_id})  # this node, and the peers whose link is up
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
-        self._leaderless_since: float | None = monotonic_clock()
+        self._leaderless_since: float | None = monotonic_clock()  # None while a leader is known
         self._backup_semaphore = asyncio.Semaphore(_BACKUPS_MAX)
 
         self._inbox: deque[Callable[[float], None]] = deque()  # each action is called with the current time
         self.dropped_messages = 0
         self.leader_changes = 0
-        self._leader_ballot: Ballot | None = None
+        self._leader_ballot: Ballot | None = None  # the ballot of the latest known leader
         self.health = HealthStatus()
         self._awaits_promotion = self.status().is_learner
 
         self._timer: asyncio.TimerHandle | None = None
-        self._deadline = math.inf
-        self._timer_deadline = math.inf
-        self._notified_applied_end = replica.store.applied_end
+        self._deadline = math.inf  # when the loop must next wake up
+        self._timer_deadline = math.inf  # when `_timer` fires, or inf if no timer is pending
+        self._notified_applied_end = replica.store.applied_end  # how far the apply listeners have been notified
         self._stopping = False
 
         self._leadership_changed = asyncio.Event()
@@ -170,13 +170,15 @@ class Node(ClientRequests):
         self.membership_listeners = Listeners()
         self._apply_listeners = Listeners()
         self.health_listeners = Listeners()
-        self.progress_listeners = Listeners()
+        self.progress_listeners = Listeners()  # notified when a leader applies slots, or a large message makes progress
         self._apply_listeners.add(self._notify_progress)
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
 
+        # These two flags keep a condition from being logged repeatedly.
         self._has_nospace_alarm = False
         self._has_compacted_early = False
+
         self.corruption: StateCorrupt | None = None
         self._corrupt_alarm_decided = asyncio.Event()
 
@@ -277,14 +279,15 @@ class Node(ClientRequests):
     # Stepping aside
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
-        """Report an impairment with its `reason`, or with None its end. See `kvstore.replica.leadership.health`."""
+        """Set an impairment, or clear it if `reason` is None. See `kvstore.replica.leadership.health`."""
         self.replica.health.set_impairment(impairment, reason)
 
     def _report_health(self) -> None:
-        before = self.health
+        """Copy the replica's health to `health`. If it has changed, log the change and notify the listeners."""
+        previous_health = self.health
         health = self.replica.health.status
         self.health = health
-        if health == before._replace(reason=health.reason):  # at most the wording of the reason has changed
+        if health == previous_health._replace(reason=health.reason):  # at most the wording of the reason has changed
             return
 
         self._follow_health()
@@ -292,11 +295,12 @@ class Node(ClientRequests):
             logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
         elif not health.impairments:
             logger.info("no longer impaired")
-        elif judge(health.impairments).fitness is not Fitness.RETIRING:  # whoever retires the node says why
+        elif judge(health.impairments).fitness is not Fitness.RETIRING:  # a retirement is logged elsewhere
             logger.warning("impaired, but still in service", extra={"reason": health.reason})
         self.health_listeners.notify()
 
     def _report_nospace_alarm(self) -> None:
+        """Log when the NOSPACE alarm begins or ends."""
         had_alarm = self._has_nospace_alarm
         self._has_nospace_alarm = any(raised.alarm == NOSPACE for raised in self.store.alarms.all())
         if self._has_nospace_alarm == had_alarm:
@@ -312,7 +316,7 @@ class Node(ClientRequests):
     # Leadership
 
     async def wait_for_handover(self) -> None:
-        """Have a leader that has just become impaired hand over if it can, and wait briefly until it has."""
+        """Start a leadership handover if a new impairment calls for it, and wait briefly for the handover to end."""
 
         def is_handing_over(now: float) -> bool:
             self.replica.check_health(now)
@@ -423,7 +427,7 @@ class Node(ClientRequests):
         try:
             return await entries
         finally:
-            self.replica.log_queue.cancel_read(entries)  # or callers that give up during a stall would pile up
+            self.replica.log_queue.cancel_read(entries)  # otherwise cancelled reads would pile up during a stall
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""
@@ -467,6 +471,7 @@ class Node(ClientRequests):
         self._disk_threads.close()
 
     async def _run_iterations(self) -> None:
+        """Repeat until stopped: wait for work, empty the inbox, and perform the steps of one replica iteration."""
         replica = self.replica
         store = self.store
         thrifty = self._thrifty_sender
@@ -517,6 +522,7 @@ class Node(ClientRequests):
             self._report_changes()
 
     def _report_changes(self) -> None:
+        """Log changes of health and of the NOSPACE alarm, the first early compaction, and a promotion to voter."""
         if self.replica.health.status is not self.health:
             self._report_health()
             self._report_nospace_alarm()
@@ -533,7 +539,10 @@ class Node(ClientRequests):
         self._wake_loop()
 
     def _set_timer(self) -> None:
-        """Wake the loop at `_deadline`. Postponing it needs no new call: a timer that fires early sets itself again."""
+        """Arrange for the loop to wake at `_deadline`.
+
+        Call this only when the deadline moves earlier. If it moves later, the old timer fires and sets a new timer.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._timer_deadline = self._deadline
@@ -571,12 +580,13 @@ class Node(ClientRequests):
         """
         limit = self._request_count + _GATHER_REQUESTS_MAX
         for _ in range(_GATHER_PASSES_MAX):
-            before = self._request_count
+            previous_count = self._request_count
             await asyncio.sleep(0)
-            if self._request_count == before or self._request_count >= limit:
+            if self._request_count == previous_count or self._request_count >= limit:
                 return
 
     def _perform(self, step: RareStep) -> None:
+        """Perform one of the infrequent steps. `_run_iterations` performs the frequent steps itself."""
         match step:
             case ReadLog(start, end, bytes_max, deliver):
                 deliver(self._log.read_decided(start, end, bytes_max=bytes_max))
@@ -610,6 +620,7 @@ class Node(ClientRequests):
             self._log.append(write, sync=False)
 
     def _start_sync(self) -> None:
+        """Sync the log on its thread. The result comes back through the inbox, to `_on_synced`."""
         on_done = partial(self._on_synced, self.store.timers.clock())
         self._log_thread.submit(self._log.sync, lambda error: self.post(partial(on_done, error)))
 
@@ -631,6 +642,7 @@ class Node(ClientRequests):
         self.replica.on_state_checkpointed(now)
 
     def _send_to_peers(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
+        """Send `messages` and any delayed messages that are now due. `ThriftySender` may delay some of `messages`."""
         due = self._thrifty_sender.messages_to_send_now(messages, monotonic_clock())
         self._transport.send(due)
 

@@ -1,4 +1,9 @@
-"""What a running node does with the requests and messages of its peers, and with what their handshakes reveal."""
+"""Handles the events that the peer transport reports to a running node.
+
+Messages, snapshot requests and join requests go to the `Node`. A peer's handshake may also reveal that this node's data
+is unusable: its history has diverged, its log has lost records, or it belongs to another cluster. In the first two
+cases, the data directory is marked so that the next start knows of the problem.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -28,7 +33,11 @@ from kvstore.server.supervisor import Supervisor
 
 
 class PeerEvents(PeerHandler):
-    """Implements `PeerHandler`, which documents the methods."""
+    """Implements `PeerHandler`, which documents the methods.
+
+    `divergence` tracks which peers share this node's timeline. `serving` decides whether clients are served, and is
+    updated after every change to `divergence`.
+    """
 
     def __init__(
         self,
@@ -51,12 +60,12 @@ class PeerEvents(PeerHandler):
     async def handle_join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
         cluster = self._log.cluster_info
         assert cluster is not None, "a node that runs has a cluster"
-        parsed = parse_join_request(request, cluster)
-        if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
-            return parsed
+        join_or_reply = parse_join_request(request, cluster)
+        if isinstance(join_or_reply, pb.JoinReply):  # The request is invalid, or only asks for the member list.
+            return join_or_reply
 
         try:
-            outcome = await self._node.change_members(parsed)
+            outcome = await self._node.change_members(join_or_reply)
         except ApiError as error:
             raise CallRejected(error.code, error.message) from error
         if outcome.refusal is None:
@@ -65,8 +74,8 @@ class PeerEvents(PeerHandler):
                 "admin",
                 method="Join",
                 outcome="ok",
-                node=str(parsed.node_id),
-                address=parsed.address,
+                node=str(join_or_reply.node_id),
+                address=join_or_reply.address,
                 certificate=common_name,
             )
         return make_join_reply(cluster, outcome)

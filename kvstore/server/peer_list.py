@@ -1,4 +1,8 @@
-"""The lists in `--peers` and `--peer-addresses`, and the client ports that follow from them.
+"""Parses `--peers` and `--peer-addresses`, suggests corrections, and derives the default client port.
+
+The full form of a list is `1=a:2380,2=b:2380,3=c:2380`. Throughout this module, `own` is this node's peer address if
+another flag gives it, and otherwise None. A *remedy* is a corrected set of flags that an error suggests. A *shared
+name* is a host name that resolves to the addresses of several nodes.
 
 `--peers` may leave out the ids, and may leave out this node. Misreading such a list cannot form a wrong cluster of
 several nodes: a bootstrap needs every listed node to hold the same list, and no two nodes have the same *other* nodes.
@@ -16,9 +20,11 @@ from kvstore.paxos.types import NODE_ID_MAX, NodeId
 from kvstore.server.addresses import DEFAULT_PEER, Address, find_shared_addresses, is_on_this_machine, pairs_on_one_host
 from kvstore.server.settings import ConfigError, Remedy
 
-_STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # of nodes 1, 2 and so on, as in `kv-cluster`
+_STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # the ports of nodes 1, 2 and so on, as in `kv-cluster`
 _UNPRIVILEGED_PORTS: Final = range(1024, 65536)
 _LIST_ADVICE: Final = "give every node the same list, with the ID=HOST:PORT of all nodes, even if there is only one"
+# A lenient form of an entry, in which every part is optional: a label (`node1=`, `node1@` or `1:`), a URL scheme, a
+# host and a port.
 _MISSPELLED_ENTRY: Final = re.compile(
     r"(?:(?P<name>[\w-]*)[=@]|(?P<number>\d+):(?=.+:))?(?:\w+://)?"
     r"(?P<host>\[.*\]|[^:=/]*[^\d:=/][^:=/]*)?:?(?P<port>\d+)?/?"
@@ -94,7 +100,9 @@ def resolve_peers(text: str, *, node_id: NodeId | None, own: Address | None) -> 
 def remedy_for_shared_name(
     shared: list[Address], node_id: NodeId, own: Address | None, *, etcd_scheme: str = ""
 ) -> Remedy | None:
-    """Propose a node at each of a name's sorted addresses, so that all nodes arrive at the same list.
+    """Return a remedy that lists one node for each address of a shared name, or None if there is no such remedy.
+
+    The addresses in `shared` are sorted, so that all nodes arrive at the same list.
 
     Args:
         own: The address at which peers reach this node, if a flag gives it. There is no remedy unless `shared` has it.
@@ -139,9 +147,9 @@ def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int
 
 def standard_client_ports(peers: Iterable[Address], node_id: NodeId) -> Iterator[int]:
     """Yield the ports 2379, 2389 and so on that none of `peers` has, starting with the `node_id`th."""
-    taken = {address.port for address in peers}
-    free = (port for port in _STANDARD_CLIENT_PORTS if port not in taken)
-    return itertools.islice(free, node_id - 1, None)
+    peer_ports = {address.port for address in peers}
+    free_ports = (port for port in _STANDARD_CLIENT_PORTS if port not in peer_ports)
+    return itertools.islice(free_ports, node_id - 1, None)
 
 
 def _split(text: str) -> list[str]:
@@ -155,7 +163,10 @@ def _find_aliases(own: Address, addresses: Iterable[Address]) -> list[Address]:
 
 
 def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Address | None) -> dict[NodeId, Address]:
-    """Decide whether a list without ids, which `listed` numbers from 1, has all nodes or only the others."""
+    """Return all initial members from a list without ids, or raise `ConfigError` if the list is ambiguous.
+
+    `listed` numbers the addresses by position, from 1. It may hold all nodes, or only the nodes other than this one.
+    """
     if own is None:
         # Clusters usually have an odd size. A list of even length, or of one address, probably omits this node.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
@@ -197,11 +208,13 @@ def _refuse_shared_name(entry: Address, node_id: NodeId, own: Address | None) ->
 
 
 def _number_others(addresses: Iterable[Address], node_id: NodeId) -> dict[NodeId, Address]:
+    """Assign ids from 1 to `addresses`, skipping this node's id."""
     other_ids = (NodeId(number) for number in itertools.count(1) if number != node_id)
     return dict(zip(other_ids, addresses, strict=False))
 
 
 def _add_this_node(others: dict[NodeId, Address], node_id: NodeId, own: Address | None) -> dict[NodeId, Address]:
+    """Return `others` plus this node, or raise `ConfigError` if this node's address is unknown."""
     if own is None:
         raise ConfigError(
             f"--id {node_id} is not in --peers, which lists nodes {', '.join(map(str, others))}",
@@ -211,10 +224,11 @@ def _add_this_node(others: dict[NodeId, Address], node_id: NodeId, own: Address 
     neighbours = pairs_on_one_host((other, own) for other in others.values())
     host = next((other.host for other, _ in neighbours), own.host)
     peers = others | {node_id: Address(host, own.port)}
-    return parse_peers(format_peers(peers))  # which sorts the nodes and refuses duplicates
+    return parse_peers(format_peers(peers))  # parsing sorts the nodes and refuses duplicates
 
 
 def _remedy_with_this_node(others: Mapping[NodeId, Address], node_id: NodeId) -> Remedy:
+    """Return a remedy that adds this node to `others`, with a guessed address or a placeholder."""
     guess = _guess_address(others, node_id)
     where = f"this node is at {guess}" if guess else "with this node's address for HOST:PORT"
     peers = format_peers({**others, node_id: guess or "HOST:PORT"})
@@ -222,7 +236,10 @@ def _remedy_with_this_node(others: Mapping[NodeId, Address], node_id: NodeId) ->
 
 
 def _guess_address(others: Mapping[NodeId, Address], node_id: NodeId) -> Address | None:
-    """Continue the pattern of the other nodes' ports, or of the numbers in their hosts, if there is one."""
+    """Guess this node's address from the pattern of the other nodes' addresses, or return None without a pattern.
+
+    For example, `1=db1:5001,2=db2:5002` suggests `db3:5003` for node 3.
+    """
     ports = {other: address.port for other, address in others.items()}
     port = _extrapolate(ports, node_id)
     if port is None or port not in _UNPRIVILEGED_PORTS:
@@ -232,6 +249,7 @@ def _guess_address(others: Mapping[NodeId, Address], node_id: NodeId) -> Address
 
 
 def _guess_host(others: Mapping[NodeId, Address], node_id: NodeId) -> str | None:
+    """Return the host that all other nodes share, or continue the numbering of their hosts, or return None."""
     hosts = {address.host for address in others.values()}
     if len(hosts) == 1:
         return hosts.pop()
@@ -303,7 +321,7 @@ def _correct_spelling(text: str, node_id: NodeId | None, own: Address | None) ->
 
 
 def _guess_entry(entry: str) -> tuple[int | None, Address | None]:
-    """Return the id and the address that a malformed entry probably means, as far as it has them."""
+    """Return the id and the address that a malformed entry probably means, with None for a missing part."""
     match = _MISSPELLED_ENTRY.fullmatch(entry)
     if match is None or not (match["host"] or match["port"]):
         return None, None

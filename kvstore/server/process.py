@@ -29,6 +29,7 @@ from kvstore.system.release import RELEASE
 
 logger = logging.getLogger(__name__)
 
+# SQLite errors that point to the disk or the file system, and are logged without a traceback.
 _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
 
 
@@ -50,7 +51,7 @@ async def serve(config: ServerConfig) -> None:
     stop = _listen_for_stop(config)
     message_filter = Partitions(config.partitions_file).can_send if config.partitions_file else None
 
-    disk_space = None
+    disk_space = None  # passed from each server to the next, to remember that the disk was full
     while not stop.is_set():
         server = Server(config, message_filter=message_filter, disk_space=disk_space, owns_process=True)
         disk_space = server.disk_space
@@ -77,7 +78,11 @@ async def serve(config: ServerConfig) -> None:
 
 
 def _listen_for_stop(config: ServerConfig) -> asyncio.Event:
-    """Return an event that SIGTERM and SIGINT set. A node with owners also terminates once they no longer need it."""
+    """Return an event that SIGTERM and SIGINT set.
+
+    The *owners* of a node are the processes that hold `owners_dir`, such as the clients of an embedded store. A node
+    that has owners also terminates once they no longer need it.
+    """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -94,7 +99,7 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
     loop = asyncio.get_running_loop()
     stop_task = loop.create_task(stop.wait())
     start_task = loop.create_task(server.start())
-    end = server.stop
+    shut_down = server.stop
     try:
         await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if start_task.done():
@@ -110,22 +115,26 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
             _abort_process(failure)
         logger.info("stopping")
     except (DiskFull, StateFull):
-        end = server.crash  # SQLite has rolled back, so the state in memory is ahead of the disk
+        shut_down = server.crash  # SQLite has rolled back, so the state in memory is ahead of the disk
         raise
     finally:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
-        await end()
+        await shut_down()
 
 
 async def _idle(config: ServerConfig, stop: asyncio.Event, reason: str) -> None:
-    """Wait instead of exiting: an orchestrator would keep restarting the node, and a removed one would join again."""
+    """Answer only health probes, with `reason`, until `stop` is set.
+
+    If the process exited instead, an orchestrator would keep restarting it, and a removed node would join again.
+    """
     async with serving_probes_only(config, NodeTls(config), reason):
         await stop.wait()
 
 
 def _abort_process(error: BaseException) -> NoReturn:
+    """Log `error`, and exit with status 1 without any cleanup."""
     sqlite_code = getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
     if isinstance(error, StorageError):
         logger.critical("storage failure; exiting", extra={"reason": error})
@@ -138,6 +147,7 @@ def _abort_process(error: BaseException) -> NoReturn:
 
 
 def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
+    """Replace this process by a new run of the same command, which repairs the damage at start-up."""
     if isinstance(error, StateCorrupt):
         logger.critical("restarting to rebuild state.db", extra={"reason": error})
     else:

@@ -1,4 +1,8 @@
-"""Takes a node whose state is corrupt out of service, and has it restart, which rebuilds the state."""
+"""Takes a node whose state is corrupt out of service, and then restarts the process.
+
+The data directory is marked first, so that the next start rebuilds the state. `kvstore.replica.quarantine` defines what
+the replica does until the restart.
+"""
 
 import asyncio
 import logging
@@ -15,8 +19,8 @@ from kvstore.server.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)
 
-_QUARANTINE_TIMEOUT_S: Final = 5.0
-_REBUILD_BACKOFF_S: Final = 60.0
+_QUARANTINE_TIMEOUT_S: Final = 5.0  # the longest wait for the alarm and the handover together
+_REBUILD_BACKOFF_S: Final = 60.0  # delays the restart if this node's previous CORRUPT alarm is still active
 
 
 async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:

@@ -1,4 +1,8 @@
-"""Builds a starting node's replica from its storage and its settings."""
+"""Step 3 of `Server.start`: builds a starting node's replica from its storage and its settings.
+
+This module translates the `ServerConfig` into the settings of Paxos and of the replica. The recovery itself is in
+`kvstore.recovery.replica`, which the simulator uses too.
+"""
 
 import logging
 from collections.abc import AsyncIterator
@@ -25,29 +29,31 @@ logger = logging.getLogger(__name__)
 async def recover(
     config: ServerConfig, storage: Storage, membership: JoinedCluster, supervisor: Supervisor, rng: Random
 ) -> AsyncIterator[Replica]:
-    """Recover the replica, and commit its state at the end. A node that is new or has lost its state fetches it first.
+    """Yield the recovered replica, and commit its state when the block ends.
+
+    A node that has just joined, or has lost its state, first fetches a snapshot from a peer.
 
     Raises:
         ClusterMismatch: If the node learns that it has been removed while it waits for a snapshot.
     """
     log = storage.log
     store = storage.store
-    # A cluster restored from a backup raises its revision, so as not to reuse any that clients have already seen.
+    # A cluster restored from a backup raises its revision, so as not to reuse a revision that clients have seen.
     bump_revision_after_restore(storage.connection, store, bootstrap_time_ms=membership.cluster.created_at_ms)
 
-    timing = PaxosConfig(
+    paxos_config = PaxosConfig(
         acceptor_id=log.acceptor_id,
         heartbeat_s=config.heartbeat_ms / 1000,
         election_timeout_s=config.election_timeout_ms / 1000,
     )
-    settings = ReplicaConfig(
+    replica_config = ReplicaConfig(
         acceptor_id=log.acceptor_id,
         incarnation=log.identity.incarnation,
         start_id=membership.start_id,
         finalizes_upgrades=config.finalizes_upgrades,
         leader_priority=config.leader_priority,
-        request_to_leader_retry_s=3 * timing.heartbeat_s,
-        forwarded_write_timeout_s=timing.election_timeout_s,
+        request_to_leader_retry_s=3 * paxos_config.heartbeat_s,
+        forwarded_write_timeout_s=paxos_config.election_timeout_s,
         log_slots_max=config.log_retention_slots,
         log_bytes_max=config.log_retention_mib << 20,
         history=config.auto_compaction,
@@ -56,18 +62,24 @@ async def recover(
         raises_quota_alarm=config.embedded_socket is None,  # an embedded store has no operator to disarm it
     )
 
-    build = partial(
-        recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=rng, clock=membership.clock
+    build_replica = partial(
+        recover_replica,
+        log,
+        store,
+        paxos_config=paxos_config,
+        replica_config=replica_config,
+        rng=rng,
+        clock=membership.clock,
     )
     try:
-        replica = build(now=monotonic_clock())
+        replica = build_replica(now=monotonic_clock())
     except SnapshotNeeded as needed:
         logger.info("waiting for a snapshot from a peer", extra={"reason": needed})
         await membership.startup.fetch_state(
             membership.transport, storage.snapshot_files, min_applied_end=needed.min_applied_end
         )
         storage.is_verified = True  # the sender verified the snapshot, and its checksums matched
-        replica = build(now=monotonic_clock())
+        replica = build_replica(now=monotonic_clock())
 
     _, log_end = log.slot_range
     logger.info(
@@ -81,6 +93,7 @@ async def recover(
     )
     yield replica
 
-    # A stop does not wait for a long slot. The next start applies it again, and the uncommitted ones before it.
+    # A partly applied slot cannot be committed, and stopping does not wait for it. The next start then applies all
+    # uncommitted slots again.
     if supervisor.is_state_trusted and store.phase is not Phase.IN_SLOT:
         replica.commit_state()

@@ -1,4 +1,8 @@
-"""The node's part in local reads: it publishes a row table for as long as its users may read without asking it.
+"""The node's side of local reads, in which the clients of an embedded store answer gets without calling the node.
+
+The *row table* is a table in shared memory that tells clients the newest database row of each key. To *publish* the
+table is to declare it valid for the next `VALID_S` seconds. To *withdraw* it is to invalidate it for good, so that
+clients send their reads to the node again.
 
 `kvstore.embedded.local_reads` explains why such reads are safe.
 """
@@ -19,11 +23,12 @@ from kvstore.system.row_table import RowTableWriter, table_name
 logger = logging.getLogger(__name__)
 
 VALID_S: Final = 0.5
-"""How long users go on reading after the node has last shown that it works."""
+"""How long clients go on reading after the node has last shown that it works."""
 
-_INTERVAL_S: Final = 0.1
-_INTERVALS_PER_CHECKPOINT: Final = 20  # while writes keep coming; a checkpoint per second would slow lone puts by 5 %
-_KEYS_PER_STEP: Final = 256
+_INTERVAL_S: Final = 0.1  # how often the table is published
+# While writes keep coming, checkpoint only this rarely. A checkpoint per second would slow single puts by 5 %.
+_INTERVALS_PER_CHECKPOINT: Final = 20
+_KEYS_PER_STEP: Final = 256  # `_fill` yields to the event loop after this many keys
 
 
 class RowPublisher:
@@ -35,7 +40,7 @@ class RowPublisher:
         self._store = node.store
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
-        self._checkpointed_end = 0
+        self._checkpointed_end = 0  # the rows below this number are known to be in the database's main file
         # The slots and rows that the last requested checkpoint must contain.
         self._requested_slot_end = 0
         self._requested_rows_end = 0
@@ -57,6 +62,7 @@ class RowPublisher:
             self._table.withdraw()
 
     def _may_publish(self) -> bool:
+        """Return whether local reads are allowed: this node is the only member, leads and serves, and auth is off."""
         replica = self._node.replica
         status = replica.status()
         configurations = [entry.configuration for entry in replica.configurations()]
@@ -66,7 +72,7 @@ class RowPublisher:
         return is_alone and is_elected and self._serving.accepts_calls and not self._store.auth.is_enabled
 
     async def run(self) -> None:
-        """Run until cancelled, or until a table cannot be created."""
+        """Publish the table whenever local reads are allowed, until cancelled or until a table cannot be created."""
         previous_end = self._rows_end()
         try:
             for interval in count():
@@ -77,7 +83,7 @@ class RowPublisher:
                             return
                         await self._fill(table)
 
-                    # Users read only the database's main file. Bring the rows there once the writes pause.
+                    # Clients read only the database's main file. Bring the rows there once the writes pause.
                     have_writes_paused = self._rows_end() == previous_end
                     is_due = have_writes_paused or interval % _INTERVALS_PER_CHECKPOINT == 0
                     previous_end = self._rows_end()
@@ -89,10 +95,12 @@ class RowPublisher:
             self._withdraw()
 
     def _rows_end(self) -> int:
+        """Return the exclusive end of the row numbers so far. Each change of a key adds one row."""
         return self._store.key_change_count + 1
 
     def _create_table(self) -> RowTableWriter | None:
-        # Each new table is filled with all keys again, so a store that has outgrown one gets more room.
+        """Create an empty table, to which the store adds each new row. Return None if shared memory is unavailable."""
+        # Each new table must be filled with all keys again, so give a replacement more room to grow than the first.
         growth = 2 if self._table is None else 4
         try:
             self._table = RowTableWriter(
@@ -116,13 +124,14 @@ class RowPublisher:
                 await asyncio.sleep(0)
 
     def _request_checkpoint(self) -> None:
+        """Ask for a checkpoint of all rows written so far, unless the node is impaired."""
         if not self._node.health.impairments:  # its disk may be slow or nearly full
             self._requested_slot_end = self._store.applied_end
             self._requested_rows_end = self._rows_end()
             self._node.post(lambda _now: self._node.replica.request_checkpoint())
 
     async def _publish(self) -> None:
-        """Let users read, once a linearizable read has shown that the node leads, works and has applied its log."""
+        """Publish the table, once a linearizable read has shown that the node leads, works and has applied its log."""
         assert self._table is not None
         valid_until = monotonic_clock() + VALID_S
         with suppress(ApiError):

@@ -1,4 +1,8 @@
-"""Puts a recovered replica to work: builds its `Node`, connects that to peers and clients, and runs its loop."""
+"""Steps 4 and 5 of `Server.start`, which turn a recovered replica into a serving node.
+
+`run_node` builds the `Node`, connects it to peers and clients, and runs its loop. `prepare_to_serve` then waits until
+client calls are safe to accept. A stopping node first *sheds* its clients: it has them move to other nodes.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -32,8 +36,9 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
-_SHED_MAX_S: Final = 8.0  # by default, Docker kills a process 10 s after asking it to stop
-_CLIENT_GRACE_S: Final = 1.5
+# The time limit for shedding clients. By default, Docker kills a process 10 s after asking it to stop.
+_SHED_MAX_S: Final = 8.0
+_CLIENT_GRACE_S: Final = 1.5  # how long the remaining calls may then take to finish
 _COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
 # How long a starting node waits for overdue leases to end. It then serves anyway, so that live holders can renew.
 _EXPIRY_TIMEOUT_S: Final = 3.0
@@ -45,7 +50,7 @@ class RunningNode(NamedTuple):
 
     Attributes:
         methods: The API on this node, by gRPC path.
-        serving: Refuses clients until its start step is cleared.
+        serving: Decides whether clients are served. It refuses them until `set_start_step(None)` is called.
         divergence: Which peers share the node's timeline.
     """
 
@@ -86,7 +91,7 @@ async def run_node(
     )
 
     supervisor.corruption_listeners.append(node.quarantine)
-    node.add_apply_listener(transport.on_applied)  # before the watches, which are notified in order
+    node.add_apply_listener(transport.on_applied)  # listeners run in order, and this must precede the watches
     methods = all_methods(
         node,
         peer_scheme=config.peer_scheme,
@@ -110,8 +115,8 @@ async def run_node(
         "quarantine": restart_when_quarantined(node, serving, config, supervisor),
     }
     async with supervisor.running(tasks):
-        # Only a verified node meets its peers. Otherwise it could become leader while it serves no clients, and expire
-        # the leases that they could not renew.
+        # Verify the state before connecting to peers. Otherwise this node could become leader while it serves no
+        # clients, and expire leases that their holders could not renew.
         if not storage.is_verified:
             serving.set_start_step(StartStep("this node is starting and verifying its data"))
             try:
@@ -137,6 +142,7 @@ async def run_node(
 
 
 async def _fetch_snapshots(fetcher: SnapshotFetcher, node: Node, supervisor: Supervisor) -> None:
+    """Fetch the snapshots that peers offer. End the node if its old state must be deleted to make room."""
     try:
         await fetcher.run(node.replica, node.post)
     except StateInTheWay as reason:  # not a failure of the task, which would be logged as an error
@@ -144,6 +150,7 @@ async def _fetch_snapshots(fetcher: SnapshotFetcher, node: Node, supervisor: Sup
 
 
 def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseException], None]) -> None:
+    """Call `fail` if the new configuration requires this node to exit. Otherwise recompute whether the node serves."""
     error = membership_error(node.configuration(), node.replica.status().acceptor_id)
     if error is not None:
         fail(error)
@@ -152,7 +159,11 @@ def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseExce
 
 
 def _inform_write_window(window: WriteWindow, node: Node) -> None:
-    """Tell the write window what writes cost, and when their latency may have changed."""
+    """Connect the write window, which limits the callers' writes in flight, to the node.
+
+    The window is charged for the time spent applying slots. It forgets its measured latency when the leader or the
+    members change.
+    """
     apply_timer = node.store.timers.apply
     charged_s = apply_timer.sum_s
 

@@ -1,20 +1,20 @@
-"""A node from its start to its first put, and how it stops. `Server.start` is the whole sequence.
+"""Starts and stops a complete node. `Server.start` holds the whole sequence.
 
-Each step takes the results of earlier ones and returns a new one. A step that acquires something is a context
+Each step builds on the results of the earlier steps. A step that acquires something is a context
 manager, so stopping is the same sequence backwards: the node drains its clients and ends its loop, commits its state,
 disconnects from its peers, and closes the client port and the databases.
 
 Once the node has started, a put goes this way:
 
-1. The frontend reads the call and hands it to its method, which checks it in `kvstore.api.pipeline`.
-2. The method turns it into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the entry
-   to the `Replica`.
+1. The frontend reads the call and passes it to the API method, which checks it in `kvstore.api.pipeline`.
+2. The method turns the put into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the
+   entry to the `Replica`.
 3. The node loop (`kvstore.server.node`) runs the replica, which has Paxos decide the entry and applies it to the
-   `Store`. The loop sends the messages and writes the log for it, and wakes the method with the result.
+   `Store`. The loop performs the replica's network and log I/O, and wakes the method with the result.
 
-The first put waits in the replica for two more things. One is a leader: the node hears from one, or campaigns when its
-timer fires (`kvstore.paxos.election`). The other is the node's *retry session*, by which the state machine recognizes
-a write that is sent twice. Opening it takes a slot of its own.
+The first put waits in the replica for two more things. The first is a leader: the node either hears from a leader, or
+campaigns when its timer fires (`kvstore.paxos.election`). The second is the node's *retry session*, by which the state
+machine recognizes a write that is sent twice. Opening the session takes a slot of its own.
 """
 
 import logging
@@ -46,7 +46,8 @@ class Server:
     Args:
         message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
         disk_space: The `DiskSpace` of this node's previous `Server`. It remembers whether the disk was full.
-        owns_process: Nothing else runs in this process, so that its growth counts against the limit for clients.
+        owns_process: Whether nothing else runs in this process. If so, the process's growth counts against the clients'
+            memory limit.
         rng: Decides the node's random delays. Tests pass a seeded one.
 
     Attributes:
@@ -74,14 +75,14 @@ class Server:
         self._supervisor = Supervisor()
         self.failure = self._supervisor.failure
         self.running: RunningNode | None = None
-        self._was_just_admitted = False
+        self._was_just_admitted = False  # whether `start` founded or joined the cluster
 
     async def start(self) -> None:
         """Start the node and return once it serves clients or is quarantined. Call `stop` even if this raises."""
         config = self._config
         supervisor = self._supervisor
         rng = self._rng
-        hold = self._resources.enter_async_context  # until `stop`
+        hold = self._resources.enter_async_context  # enters a context, which stays open until `stop` or `crash`
 
         # Find unusable certificates and ports before anything is written.
         tls = NodeTls(config)
@@ -97,8 +98,8 @@ class Server:
         # From here on the probes answer, and clients are refused with the step that the node is at.
         port = await hold(open_client_port(config, storage, tls, supervisor, owns_process=self._owns_process))
 
-        # 2. The cluster is joined. A new node founds it with its peers, or asks to be added. A restarted node finds its
-        # cluster in its log.
+        # 2. The cluster is joined. A new node founds the cluster with its peers, or asks to be added. A restarted node
+        # finds its cluster in its log.
         membership = await hold(
             join_cluster(config, storage, port, tls, supervisor, rng=rng, message_filter=self._message_filter)
         )

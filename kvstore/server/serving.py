@@ -1,7 +1,8 @@
-"""Whether a node serves its clients, as a function of what is true of it now.
+"""Decides whether a node serves its clients, and which reason it gives if it does not.
 
-Nothing else suspends or resumes the API. Whoever changes a fact has the state computed again, so the end of one
-obstacle cannot open a node that another one still keeps closed.
+`serving_state` is a pure function of the `NodeFacts`, and no other code suspends or resumes the API. Code that changes
+a fact calls `Serving.update`, which reconsiders all facts. So the end of one problem cannot open the API while another
+problem remains.
 """
 
 from typing import Final, NamedTuple
@@ -14,7 +15,7 @@ from kvstore.server.node import Node
 
 
 class StartStep(NamedTuple):
-    """What a starting node is doing. It `is_blocked` if it can go on only after another node or an operator acts."""
+    """What a starting node is doing. `is_blocked` means that the node must wait for another node or an operator."""
 
     description: str
     is_blocked: bool = False
@@ -24,12 +25,13 @@ STARTING: Final = StartStep("this node is starting")
 
 
 class NodeFacts(NamedTuple):
-    """All that decides whether a node serves.
+    """The facts that determine whether a node serves.
 
     Attributes:
-        start_step: None once the node has started.
+        start_step: The current step of the start, or None once the node has started.
         is_corrupt: The node is quarantined.
-        divergence: The disagreement with its peers, while the node may be the one whose timeline has diverged.
+        divergence: A description of how this node's timeline differs from its peers'. None unless this node may be the
+            one that has diverged.
         is_leaving: The node is being removed from the cluster.
     """
 
@@ -42,7 +44,7 @@ class NodeFacts(NamedTuple):
 
 
 def serving_state(facts: NodeFacts) -> ServingState:
-    """Return what the client ports must do. Of several obstacles, clients are told the first in the order below."""
+    """Return the state for the client ports. If there are several problems, report the first in the order below."""
     if facts.is_corrupt:
         state = ServingState("this node has found its data corrupt and is about to rebuild it", ends_calls=True)
     elif facts.start_step is not None:
@@ -59,11 +61,11 @@ def serving_state(facts: NodeFacts) -> ServingState:
 
 
 class Serving:
-    """Keeps a frontend in the state that the facts about a node call for.
+    """Collects the facts about a running node, and passes the resulting `ServingState` to its frontend.
 
     Attributes:
         accepts_calls: Whether the API is open.
-        listeners: Notified after each update, before the frontend follows it.
+        listeners: Notified after each update, before the frontend gets the new state.
     """
 
     def __init__(self, frontend: Frontend, node: Node, divergence: Divergence) -> None:
@@ -75,7 +77,7 @@ class Serving:
         self.listeners = Listeners()
 
     def set_start_step(self, step: StartStep | None) -> None:
-        """Say what the node is doing, or with None that it has started."""
+        """Record the current step of the start. Pass None once the node has started."""
         self._start_step = step
         self.update()
 

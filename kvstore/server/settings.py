@@ -1,4 +1,10 @@
-"""Declares each setting once, as a dataclass field that also defines its flag, default, help and parser."""
+"""Declares each setting once, as a dataclass field that also defines its flag, default, help and parser.
+
+For example, the field `heartbeat_ms: int = setting(100, "Heartbeat interval.")` defines the flag `--heartbeat-ms`.
+`options` turns such fields into click options, and `pop_fields` turns the options' values back into field values.
+
+The module also defines the errors for settings with which a node cannot start, and the remedies that they suggest.
+"""
 
 import shlex
 import sys
@@ -15,9 +21,9 @@ class Remedy(NamedTuple):
     """A way to start the node successfully. `kv-server` prints it as a whole command.
 
     Attributes:
-        condition: When it applies, as the start of a sentence: "If the node has lost its data".
+        condition: When the remedy applies, as the start of a sentence: "If the node has lost its data".
         flags: The settings to add or replace, by name.
-        first: A command that has to run before.
+        first: The arguments of a shell command to run before the node is started, if any.
     """
 
     condition: str
@@ -36,17 +42,17 @@ class Remedy(NamedTuple):
 
     def as_command(self) -> str:
         """Return the condition and this process's command line, with the remedy's flags in place of the given ones."""
-        replaced = set(map(flag_of, self.flags))
-        kept = []
-        is_replaced = False
+        replaced_flags = set(map(flag_of, self.flags))
+        kept_arguments = []
+        is_replaced = False  # whether the current argument is a replaced flag, or the value of such a flag
         for argument in sys.argv[1:]:
             if argument.startswith("--"):
                 flag, _, _value = argument.partition("=")
-                is_replaced = flag in replaced
+                is_replaced = flag in replaced_flags
             if not is_replaced:
-                kept.append(argument)
+                kept_arguments.append(argument)
 
-        command = shlex.join(["kv-server", *kept, *self.arguments])
+        command = shlex.join(["kv-server", *kept_arguments, *self.arguments])
         if self.first:
             command = f"{shlex.join(self.first)} && {command}"
         return f"{self.condition}, run: {command}"
@@ -78,10 +84,12 @@ Program = Literal["kv-server", "kvstore-etcd"]
 
 @dataclass(frozen=True, slots=True)
 class _Setting:
+    """The arguments of one call of `setting`, stored in the field's metadata."""
+
     name: str
     parse: Callable[..., Any] | None
     programs: Program | Literal["both"]
-    option: dict[str, Any]
+    option: dict[str, Any]  # keyword arguments for `click.Option`
 
 
 def setting(
@@ -117,9 +125,9 @@ def options(program: Program, *classes: type) -> list[click.Parameter]:
     """Return the options of `program` for the settings that `classes` declare."""
     parameters = []
     for cls in classes:
-        for _, name, declared in _settings_of(cls):
-            if declared.programs in (program, "both"):
-                arguments = dict(declared.option)
+        for _, name, declaration in _settings_of(cls):
+            if declaration.programs in (program, "both"):
+                arguments = dict(declaration.option)
                 option_class = arguments.pop("cls", click.Option)
                 parameters.append(option_class([flag_of(name)], **arguments))
     return parameters
@@ -127,20 +135,20 @@ def options(program: Program, *classes: type) -> list[click.Parameter]:
 
 def pop_fields(cls: type, values: dict[str, Any]) -> Mapping[str, Any]:
     """Remove the settings of `cls` from `values`, and return them parsed, with defaults, and keyed by field name."""
-    parsed = {}
-    for field_name, name, declared in _settings_of(cls):
-        value = values.pop(name, declared.option["default"])
-        if declared.parse and value is not None:
-            value = declared.parse(value, flag=flag_of(name))
-        parsed[field_name] = value
-    return parsed
+    field_values = {}
+    for field_name, name, declaration in _settings_of(cls):
+        value = values.pop(name, declaration.option["default"])
+        if declaration.parse and value is not None:
+            value = declaration.parse(value, flag=flag_of(name))
+        field_values[field_name] = value
+    return field_values
 
 
 def _settings_of(cls: type) -> Iterator[tuple[str, str, _Setting]]:
     """Yield the field name, the setting's name and the declaration of each setting of `cls`."""
-    for item in fields(cls):
-        if declared := item.metadata.get("setting"):
-            yield item.name, declared.name or item.name, declared
+    for class_field in fields(cls):
+        if declaration := class_field.metadata.get("setting"):
+            yield class_field.name, declaration.name or class_field.name, declaration
 
 
 def flag_of(name: str) -> str:

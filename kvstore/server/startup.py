@@ -8,6 +8,9 @@ that does not answer might belong to a cluster, so a bootstrap needs every node 
 A member that has discarded its corrupt log never bootstraps: it must rejoin its cluster.
 
 The *seeds* of a joining node are the peer addresses to which it first sends its request to join.
+
+`membership.py` and `recovery.py` call these steps through `Startup`. A node has two ports: `--join` names the client
+ports (*endpoints*) of running members, and `--peers` names peer ports.
 """
 
 import asyncio
@@ -67,7 +70,7 @@ T = TypeVar("T")
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0  # by default, a resolver sends a query twice and waits 5 s for each
 _JOIN_RETRY_S: Final = 0.2
-_REPORT_INTERVAL_S: Final = 5.0
+_REPORT_INTERVAL_S: Final = 5.0  # how often the same reason for waiting is logged again
 STRAGGLER_WAIT_S: Final = 1.0
 """How long a starting node waits for peers that it can do without. They may be gone, or their names may not resolve."""
 
@@ -115,26 +118,26 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
 def check_may_found(config: ServerConfig) -> None:
     """Raise `ClusterMismatch` if the only initial member has a name that may stand for several nodes.
 
-    Each of them would found its own cluster. This resolves names. A name that does not resolve is accepted, because a
-    new pod's name may not resolve until the pod is ready.
+    Each of those nodes would found its own cluster. This function resolves names. A name that does not resolve is
+    accepted, because a new pod's name may not resolve until the pod is ready.
     """
     if len(config.peers) > 1:
         return
     entry = config.peers[config.node_id]
     listeners = config.peer_listeners
-    shared = find_shared_addresses(entry, listeners, _FOUNDING_LOOKUP_TIMEOUT_S)
-    if not shared:
+    shared_addresses = find_shared_addresses(entry, listeners, _FOUNDING_LOOKUP_TIMEOUT_S)
+    if not shared_addresses:
         return
 
-    given = (config.peer_addresses.get(config.node_id, entry), *listeners)
-    specific = [address for address in given if address.host != entry.host and not is_wildcard(address.host)]
+    own_addresses = (config.peer_addresses.get(config.node_id, entry), *listeners)
+    specific = [address for address in own_addresses if address.host != entry.host and not is_wildcard(address.host)]
     own_address = specific[0] if specific else None
     etcd_scheme = config.peer_scheme if config.uses_etcd_flags else ""
-    remedy = remedy_for_shared_name(shared, config.node_id, own_address, etcd_scheme=etcd_scheme)
+    remedy = remedy_for_shared_name(shared_addresses, config.node_id, own_address, etcd_scheme=etcd_scheme)
     remedies = [remedy] if remedy else []
 
     flag = "--initial-cluster" if config.uses_etcd_flags else "--peers"
-    hosts = ", ".join(address.host for address in shared)
+    hosts = ", ".join(address.host for address in shared_addresses)
     raise ClusterMismatch(
         f"{flag} lists only {entry}, but this node does not listen on all "
         f"of its addresses, {hosts}, and a node at each would found its own "
@@ -175,13 +178,13 @@ class Startup:
         self._reported_at = -math.inf
 
     async def join_if_needed(self) -> None:
-        """Register with a running cluster, unless the node is to bootstrap a new one. It must not be a member yet."""
+        """Join a running cluster, unless the node is to bootstrap. Call this only if the log names no cluster yet."""
         if not self._config.may_bootstrap or must_rejoin(self._log):
             try:
                 await self._join()
             except JoinFailed as error:
-                kind = ReplacementNeeded if error.reason is RefusalReason.ID_EXISTS else ClusterMismatch
-                raise kind(str(error)) from error
+                error_type = ReplacementNeeded if error.reason is RefusalReason.ID_EXISTS else ClusterMismatch
+                raise error_type(str(error)) from error
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
@@ -193,7 +196,7 @@ class Startup:
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
             reason += _describe_access_errors(self._connector.connection_errors) + advice
-            # Suggest --join, not --auto-join, with which a member started on the wrong directory would replace itself.
+            # Suggest --join. With --auto-join, a member that was started on the wrong directory would replace itself.
             member = bootstrap.smaller_cluster_address if is_kv_server else None
             remedy = Remedy("To join that cluster", {"join": member}) if member else None
             self._report(reason, level, remedy)
@@ -281,7 +284,7 @@ class Startup:
         config = self._config
         size = len(cluster.configuration.members)
         # A sole member decides every membership change itself, so a later epoch proves that its directory is an old
-        # copy. It needs no quorum, so no peer would stop it later.
+        # copy. Such a node is a quorum by itself, so no peer would stop it later.
         epochs = [reply.configuration.epoch for reply in replies.values() if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
         if size == 1 and has_missed_changes:
@@ -330,6 +333,7 @@ class Startup:
         )
 
     async def _join(self) -> None:
+        """Ask a running cluster to admit this node as a learner. Retry until the answer is final."""
         config = self._config
         # Check this before waiting for the endpoints, which may be restored nodes that in turn wait for this one.
         is_restored = self._store.applied_end > 0 and not self._store.configurations()
@@ -365,6 +369,7 @@ class Startup:
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
     async def _call_join(self, address: str, request: pb.JoinRequest) -> pb.JoinReply | None:
+        """Send one `JoinRequest` to a peer address. Allow extra time if the request asks for a membership change."""
         timeout_s: float = IDLE_TIMEOUT_S
         if request.HasField("join"):
             timeout_s += _ELECTION_TIMEOUTS_PER_JOIN_CALL * self._config.election_timeout_ms / 1000
@@ -391,6 +396,7 @@ class Startup:
         return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
 
     async def _wait_for_seeds(self) -> list[str]:
+        """Return the seeds. If they can only come from the `--join` endpoints, wait until an endpoint answers."""
         while True:
             seeds = await self._find_seeds()
             depends_on_endpoints = bool(self._config.join) and not must_rejoin(self._log)
@@ -416,7 +422,7 @@ class Startup:
         return list(dict.fromkeys(preferred + peers))
 
     async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
-        """Return those of the `--join` endpoints that are peer addresses of members, which serve just as well."""
+        """Return the `--join` endpoints that turn out to be members' peer ports, and so are seeds themselves."""
         # A separate connector keeps these errors out of the report, where they would confuse an operator who gave
         # client ports.
         connector = Connector(self._connector.tls)
@@ -486,13 +492,13 @@ def describe_peer_listener(config: ServerConfig) -> str:
     """Say which address the peer port is bound to, with a remedy if other hosts cannot reach it. Resolves names."""
     if (listener := config.listen_peer) is None:
         return ""
-    found = resolve_promptly([*config.peer_listeners, *config.peers.values()])
-    ipv4_addresses = [address for address in found[listener.host] if ":" not in address]
-    bound = min(ipv4_addresses, default=listener.host)
-    text = f"; this node listens for peers on {bound}:{listener.port}"
+    ips_by_host = resolve_promptly([*config.peer_listeners, *config.peers.values()])
+    ipv4_addresses = [address for address in ips_by_host[listener.host] if ":" not in address]
+    bound_host = min(ipv4_addresses, default=listener.host)
+    text = f"; this node listens for peers on {bound_host}:{listener.port}"
 
-    is_local = all(are_loopback(found[own.host]) for own in config.peer_listeners)
-    if is_local and not all(are_loopback(found[peer.host]) for peer in config.peers.values()):
+    is_local = all(are_loopback(ips_by_host[own_listener.host]) for own_listener in config.peer_listeners)
+    if is_local and not all(are_loopback(ips_by_host[peer.host]) for peer in config.peers.values()):
         text += (
             f", which other hosts cannot reach: map {listener.host} to this host's network address in /etc/hosts, "
             f"or pass --listen-peer 0.0.0.0:{listener.port}"
@@ -501,6 +507,7 @@ def describe_peer_listener(config: ServerConfig) -> str:
 
 
 def _check_one_cluster(cluster_ids: set[str]) -> None:
+    """Raise `ClusterMismatch` if the `--join` endpoints have reported more than one cluster id."""
     if len(cluster_ids) > 1:
         raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(cluster_ids))}")
 
@@ -543,7 +550,10 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
 
 
 async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:
-    """Return the answers by address, in order of arrival. Wait at most `STRAGGLER_WAIT_S` after the first answer."""
+    """Call `ask` for all addresses concurrently, and return the answers by address, in order of arrival.
+
+    A result of None is no answer. After the first answer, wait at most `STRAGGLER_WAIT_S` for the others.
+    """
     answers: dict[str, T] = {}
 
     async def collect(address: str) -> None:

@@ -1,6 +1,7 @@
-"""A node's two databases: how they are opened, verified and closed.
+"""Step 1 of `Server.start`: opens a node's two databases, the acceptor log and the state, and later closes them.
 
-`kvstore.recovery` has the rules, which the simulator shares. This module applies them to the node's settings.
+The checks and repairs are in `kvstore.recovery`, which the simulator uses too. A clean stop leaves a *shutdown marker*
+in the data directory. Without that marker, the next start must verify the state.
 """
 
 import logging
@@ -36,7 +37,7 @@ class Storage:
     Attributes:
         log: The acceptor log, which has been verified.
         store: The state.
-        connection: The SQLite connection that `store` was opened with. A snapshot replaces it.
+        connection: The SQLite connection that `store` was opened with. Installing a snapshot makes it obsolete.
         is_verified: Whether the state was closed cleanly, or has been checked for corruption since.
     """
 
@@ -63,7 +64,9 @@ class Storage:
 async def open_storage(
     config: ServerConfig, disk_space: DiskSpace, tls: NodeTls, supervisor: Supervisor
 ) -> AsyncIterator[Storage]:
-    """Open the data directory, creating it if need be. While the disk is full, wait and answer the probes with `tls`.
+    """Open the data directory for the duration of the block, creating the directory if necessary.
+
+    If the disk is full, first wait for room. `tls` is needed only to answer health probes during that wait.
 
     Raises:
         ClusterMismatch: If the directory is empty, but should not be.
@@ -77,7 +80,7 @@ async def open_storage(
 
     log = _open_log(config)
     with ExitStack() as on_failure:
-        on_failure.callback(log.abandon)  # the disk may be full
+        on_failure.callback(log.abandon)  # close the log without writing, because the disk may be full
         is_verified = consume_shutdown_marker(log.directory.state)
         files = DiskSnapshotFiles(log.directory.state, lambda: disk_space.available_bytes)
         timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
@@ -89,12 +92,13 @@ async def open_storage(
         with closing(store):
             yield storage
         if supervisor.failure.done() and isinstance(supervisor.failure.result(), StateInTheWay):
-            log.directory.delete_state()
+            log.directory.delete_state()  # makes room for the snapshot that the next start fetches
     finally:
         _close_log(storage, supervisor)
 
 
 def _open_log(config: ServerConfig) -> SqliteAcceptorLog:
+    """Open the acceptor log, after resetting the log of a removed node or reassigning an unused log if allowed."""
     check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
     if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.
         reset_log_if_removed(config.data_dir, node_id=config.node_id)

@@ -1,8 +1,8 @@
 """Keeps a program that never ends its read of `state.db` from filling the disk.
 
-SQLite cannot reuse the WAL while a read transaction is open. Once the WAL is larger than the database, the node
-moves to a copy and leaves the old files to the reader, as the acceptor log does. Copying pauses the node for a time
-that grows with the database, so it hands over leadership first.
+SQLite cannot reuse its write-ahead log (WAL) while a read transaction is open, so the WAL keeps growing. Once the WAL
+is larger than both the database and `WAL_BYTES_MAX`, the node switches to a copy of the database and leaves the old
+files to the reader. Copying pauses the node for a time that grows with the database, so a leader hands over first.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 WAL_BYTES_MAX: Final = 64 << 20
 _CHECK_INTERVAL_S: Final = 1.0
-_RETRY_S: Final = 30.0
+_RETRY_S: Final = 30.0  # the pause after a copy has failed or did not fit
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
@@ -32,7 +32,7 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
     wal = Path(f"{state_db}-wal")
 
     def move_to_copy(_now: float) -> str | None:
-        """Return the error message if copying fails, and otherwise None."""
+        """Switch the store to a copy, if that is possible and still needed. Return an error message or None."""
         copy = clear_scratch_file(state_db)
         if node.replica.is_quarantined or store.phase not in WRITABLE_PHASES:
             return None  # the WAL goes on growing, so the next check tries again
@@ -49,14 +49,14 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         logger.warning("another program is holding state.db; continuing in a copy")
         return None
 
-    clear_scratch_file(state_db)  # left by a crash
+    clear_scratch_file(state_db)  # a crash may have left a partial copy
     previous_bytes = 0
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
-        size_bytes = _size_bytes(wal)
-        is_growing = size_bytes > previous_bytes > 0
-        previous_bytes = size_bytes
-        if not is_growing or size_bytes < max(WAL_BYTES_MAX, store.used_pages_bytes()):
+        wal_bytes = _size_bytes(wal)
+        is_growing = wal_bytes > previous_bytes > 0
+        previous_bytes = wal_bytes
+        if not is_growing or wal_bytes < max(WAL_BYTES_MAX, store.used_pages_bytes()):
             continue
         if not store.is_checkpoint_blocked:  # the WAL also grows while checkpoints wait for a stalled disk
             continue

@@ -1,4 +1,8 @@
-"""Runs a node's tasks, and collects the reasons why the node cannot go on."""
+"""Runs a node's background tasks, and records the first fatal error and the first sign of corruption.
+
+Each `Server` has one `Supervisor`. `process.py` waits for `Supervisor.failure` to exit or restart, and `quarantine.py`
+waits for `Supervisor.corruption`.
+"""
 
 import asyncio
 import logging
@@ -15,12 +19,12 @@ Work: TypeAlias = Coroutine[Any, Any, None]
 
 
 class Supervisor:
-    """Lets no task fail unnoticed: `StateCorrupt` quarantines the node, and any other exception ends it.
+    """Handles the exceptions of tasks: `StateCorrupt` quarantines the node, and any other exception ends the node.
 
     Attributes:
         failure: Completes with the first reason why the node must exit or restart.
-        corruption: Completes with the first finding that the state is corrupt.
-        corruption_listeners: Are called with that finding at once, before anything else can use the state.
+        corruption: Completes with the first `StateCorrupt` error that is reported.
+        corruption_listeners: Called with that error at once, before anything else can use the state.
         is_crashing: Whether the node is being ended without sending or writing anything more.
     """
 
@@ -33,25 +37,25 @@ class Supervisor:
         self._critical_tasks: list[asyncio.Task[None]] = []
 
     def fail(self, error: BaseException) -> None:
-        """Have the node exit or restart."""
+        """Record `error` as the reason why the node must exit or restart. Only the first call counts."""
         if not self.failure.done():
             self.failure.set_result(error)
 
     def report_corruption(self, error: StateCorrupt) -> None:
-        """Have the node quarantined."""
+        """Record that the state is corrupt, so that the node is quarantined. Only the first call counts."""
         if not self.corruption.done():
             self.corruption.set_result(error)
             for listener in self.corruption_listeners:
                 listener(error)
 
     def crash(self) -> None:
-        """Cancel the critical tasks, and have everything else released without a grace period."""
+        """Cancel the critical tasks, and set `is_crashing` so that the shutdown skips all grace periods."""
         self.is_crashing = True
         for task in self._critical_tasks:
             task.cancel()
 
     def grace_s(self, usual_s: float) -> float:
-        """Return how long connections may take to finish their work before they are closed."""
+        """Return how long connections may take to finish before they are closed: `usual_s`, or 0 in a crash."""
         return 0.0 if self.is_crashing else usual_s
 
     @property
@@ -60,7 +64,11 @@ class Supervisor:
         return not (self.is_crashing or self.failure.done() or self.corruption.done())
 
     def spawn(self, work: Work, *, name: str, is_critical: bool = False) -> asyncio.Task[None]:
-        """Start a task, which the caller must end. If it `is_critical`, even `StateCorrupt` ends the node at once."""
+        """Start a supervised task. The caller is responsible for stopping it.
+
+        A *critical* task, such as the node loop, is needed even in quarantine. If such a task raises `StateCorrupt`,
+        the node therefore fails at once.
+        """
         task = asyncio.get_running_loop().create_task(work, name=name)
         self.supervise(task)
         if is_critical:
@@ -68,7 +76,7 @@ class Supervisor:
         return task
 
     def supervise(self, task: asyncio.Task[None]) -> None:
-        """Act on the exception of a task that nobody awaits."""
+        """Watch an existing task that nobody awaits, and quarantine or fail the node if the task raises."""
         task.add_done_callback(self._on_task_done)
 
     @asynccontextmanager

@@ -1,4 +1,8 @@
-"""A node's TLS credentials for its client port and for its peers, and their metrics."""
+"""Loads a node's TLS credentials for its client port and its peer port, and exports metrics about them.
+
+`Server.start` creates the `NodeTls` first, so that an unusable certificate is reported before anything is written. It
+then runs `NodeTls.watch` in the background, so that certificates can be replaced without a restart.
+"""
 
 import asyncio
 import logging
@@ -35,7 +39,7 @@ class NodeTls(Collector):
         self.client = self._load_client_credentials()
         self.peer = self._load_peer_credentials()
         ports = {"client": self.client, "peer": self.peer}
-        self._by_port = {port: tls for port, tls in ports.items() if tls}
+        self._by_port = {port: tls for port, tls in ports.items() if tls}  # only the ports that use TLS
 
     def _load_client_credentials(self) -> TlsCredentials | None:
         if self._config.client_tls is None:
@@ -63,11 +67,12 @@ class NodeTls(Collector):
         return None if address.is_unix or address in self._config.plaintext_addresses else self.client
 
     async def watch(self) -> None:
-        """Reload changed files and warn about expiring certificates and optional TLS, until cancelled."""
+        """Reload changed files, and warn of expiring certificates and of unauthenticated peers, until cancelled."""
         watchers = [tls.watch() for tls in self._by_port.values()]
         await asyncio.gather(*watchers, self._warn_while_optional())
 
     async def _warn_while_optional(self) -> None:
+        """Warn periodically for as long as the peer port accepts plaintext connections as well as TLS."""
         while self.peer and self.peer.config.accepts_plaintext:
             logger.warning("peers are not authenticated until this node runs with --peer-tls-mode require")
             await asyncio.sleep(_PLAINTEXT_WARNING_INTERVAL_S)

@@ -1,6 +1,6 @@
-"""Who leads. Paxos elects any voter, and these modules move leadership on to the fittest.
+"""The choice of a leader. Paxos elects any voter, and these modules then move leadership to the fittest voter.
 
-- `member_state.py` carries what each member says about itself in the heartbeats.
-- `health.py` finds this node's impairments, and says what follows from each.
+- `member_state.py` encodes the health and priority that each member reports with its heartbeats.
+- `health.py` finds this node's impairments, and decides whether the node may still lead and serve.
 - `handover.py` has the leader give way to a fitter voter.
 """

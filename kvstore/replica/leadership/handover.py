@@ -1,4 +1,7 @@
-"""Who should lead. Paxos elects any voter; the winner then hands over when a caught-up voter is fitter.
+"""Automatic leadership transfer. Paxos elects any voter, and the winner hands over if a caught-up voter is fitter.
+
+`Replica.check_health` calls `Handover.run` periodically. `health.py` defines `Fitness`, with its levels *retiring* and
+*stalled*. A *working* voter answers heartbeats and can be relied on to vote (`Verdict.votes`).
 
 Voters are ordered by their `Fitness`, and then by priority. Elections ignore both, so that a preferred node that is
 down delays nobody. The working voters must be a quorum, or the successor could not win. A leader that is cut off from
@@ -26,9 +29,9 @@ from kvstore.replica.leadership.member_state import Impairment, MemberState, pub
 
 CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
 _PROMPT_TIMEOUTS: Final = 0.75  # a successor's round trip must fit into an election timeout, with a margin
-_BACKOFF_MAX: Final = 64
+_BACKOFF_MAX: Final = 64  # the largest factor by which repeated handovers lengthen the wait
 # Durations in election timeouts, which are multiplied by the backoff.
-_WAIT_TIMEOUTS: Final = 3
+_WAIT_TIMEOUTS: Final = 3  # how long another voter must have been fitter before an ordinary handover
 _BACKOFF_RESET_TIMEOUTS: Final = 30  # the backoff is reset after this long without a handover
 
 
@@ -45,19 +48,19 @@ def best_successor(paxos: Paxos) -> AcceptorId | None:
 
 
 class Handover:
-    """Publishes this node's priority and, on the leader, acts on what all members have published."""
+    """Publishes this node's priority and, on the leader, picks a successor from the members' reports."""
 
     def __init__(self, paxos: Paxos, *, priority: int) -> None:
         self._paxos = paxos
-        self._fitter_since: dict[AcceptorId, float] = {}
+        self._fitter_since: dict[AcceptorId, float] = {}  # since when each voter has been fitter than this leader
         self._could_lead_at = -inf  # when this node was last fit to lead
         self._handed_over_at = -inf
-        self._backoff = 1
+        self._backoff = 1  # multiplies the wait, and doubles with each handover
         publish(paxos, priority=priority)
 
     @property
     def wait_timeouts(self) -> int:
-        """How many election timeouts this node waits before a handover that may not help."""
+        """How many election timeouts a leader that is neither retiring nor stalled waits before a handover."""
         return _WAIT_TIMEOUTS * self._backoff
 
     def run(self, now: float) -> None:
@@ -118,9 +121,10 @@ class Handover:
         return [voter for voter, since in self._fitter_since.items() if since < first_fitter_at + timeout_s]
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
-        """Return the members that answer within the configured timeout, unless they are a quorum.
+        """Return the members that answer within the configured election timeout, if they are a minority.
 
-        They would wait for the same slow link as this leader, so their priority is not worth an election across it.
+        Return an empty list if these members and the leader form a quorum. Otherwise each of them would need the same
+        slow link as this leader to reach a quorum, so a higher priority is not worth an election.
         """
         limit_s = self._paxos.config.election_timeout_s
         reports = progress.reports
@@ -135,6 +139,7 @@ class Handover:
 
 
 def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
+    """Return the voters, other than this leader, that are alive."""
     voters = paxos.configurations()[0].configuration.voters
     return [voter for voter in voters if voter in progress.alive and voter != paxos.config.acceptor_id]
 
@@ -155,10 +160,10 @@ def _is_faster_or_preferred(voter: AcceptorId, progress: ClusterProgress) -> boo
 
     Compare sync times rather than impairments: similar disks near the limit take turns at counting as slow.
     """
-    own = MemberState.decode(progress.reports[progress.leader].context)
-    other = MemberState.decode(progress.reports[voter].context)
-    is_much_faster = ROUTINE_SYNCS * other.sync_ms < own.sync_ms
-    return is_much_faster or other.priority > own.priority
+    leader_state = MemberState.decode(progress.reports[progress.leader].context)
+    voter_state = MemberState.decode(progress.reports[voter].context)
+    is_much_faster = ROUTINE_SYNCS * voter_state.sync_ms < leader_state.sync_ms
+    return is_much_faster or voter_state.priority > leader_state.priority
 
 
 def _keeps_up(report: MemberReport, progress: ClusterProgress) -> bool:
@@ -168,7 +173,11 @@ def _keeps_up(report: MemberReport, progress: ClusterProgress) -> bool:
 
 
 def _fittest(voters: list[AcceptorId], progress: ClusterProgress) -> AcceptorId | None:
-    """Return the voter of the highest rank. Of equals, prefer one that is not waiting for its disk, or is ahead."""
+    """Return the voter of the highest rank, or None if `voters` is empty.
+
+    Ties go to a voter that is not syncing its log, then to the voter with the most decided slots, then to the lowest
+    id.
+    """
 
     def key(voter: AcceptorId) -> tuple[tuple[Fitness, int], bool, int, int]:
         report = progress.reports.get(voter)

@@ -1,8 +1,8 @@
-"""What keeps a node from doing its job, and what follows from that.
+"""Detects a node's impairments, such as a stalled disk, and decides whether the node may still lead and serve.
 
-Each node finds its own impairments and publishes them with its heartbeats. `VERDICTS` says what each one means, and
-whatever depends on a node's health reads it through `judge`: handovers, membership changes, the disk alarm, probes,
-metrics and the API.
+Each node finds its own impairments and publishes them with its heartbeats. The table `VERDICTS` lists the consequences
+of each impairment. All code that depends on a node's health reads the table through `judge`: handovers, membership
+changes, the disk alarm, probes, metrics and the API.
 
 A node that is not ready *steps aside* if the others can do without it: it fails its probes and serves only what the
 table allows, but votes for as long as it can. Otherwise it carries on, because its clients have nowhere better to go.
@@ -36,9 +36,9 @@ _SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts if the node cann
 class Fitness(enum.IntEnum):
     """How well a node would lead, from worst to best."""
 
-    RETIRING = enum.auto()  # it is about to stop or pause, whatever the others do
-    STALLED = enum.auto()
-    DEGRADED = enum.auto()
+    RETIRING = enum.auto()  # about to stop or pause, whatever the other nodes do
+    STALLED = enum.auto()  # cannot make progress at the moment
+    DEGRADED = enum.auto()  # can lead, but its disk is slow or nearly full
     HEALTHY = enum.auto()
 
 
@@ -51,13 +51,13 @@ class Serves(enum.IntEnum):
 
 
 class Verdict(NamedTuple):
-    """What a node can do. `votes` says whether it counts as a working voter, and `has_room` whether it takes puts."""
+    """What a node with certain impairments can still do. In every field, a lower value is worse."""
 
     fitness: Fitness
-    votes: bool
-    has_room: bool
-    is_ready: bool
-    serves: Serves
+    votes: bool  # whether the node counts as a working voter
+    has_room: bool  # whether it has disk space for puts
+    is_ready: bool  # whether clients should keep using it
+    serves: Serves  # the calls that it answers after stepping aside
 
     @property
     def may_lead(self) -> bool:
@@ -77,7 +77,8 @@ VERDICTS: Final = {
     Impairment.LAGGING:              Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
     Impairment.NO_PROGRESS:          Verdict(Fitness.STALLED,  True,  True,  False, Serves.NOTHING),
     Impairment.NO_ROOM_FOR_SNAPSHOT: Verdict(Fitness.STALLED,  False, False, False, Serves.NOTHING),
-    # A retiring node does not step aside, because it cannot wait to be spared. The server drains it at once.
+    # A retiring node does not step aside, because it cannot wait until the others can do without it. The server drains
+    # it at once.
     Impairment.COPYING_STATE:        Verdict(Fitness.RETIRING, True,  True,  True,  Serves.EVERYTHING),
     Impairment.CORRUPT_STATE:        Verdict(Fitness.RETIRING, True,  True,  False, Serves.NOTHING),
     Impairment.LEAVING:              Verdict(Fitness.RETIRING, False, True,  False, Serves.NOTHING),
@@ -95,7 +96,7 @@ def judge(impairments: tuple[Impairment, ...]) -> Verdict:
 
 
 def judge_report(report: MemberReport) -> Verdict:
-    """Return the verdict on what a member has told the leader."""
+    """Return the verdict on the impairments that a member has reported to the leader."""
     return judge(MemberState.decode(report.context).impairments)
 
 
@@ -126,16 +127,18 @@ class Health:
         self._paxos = paxos
         self._timeout_s = paxos.config.election_timeout_s
         self.status = HealthStatus()
-        self._reasons: dict[Impairment, str] = {}
-        self._suspected_until: dict[Impairment, float] = {}
-        self._sync_ms = 0
-        self._slow_syncs_s = 0.0
-        self._leader_context = b""  # of the latest leader, which may be this node
+        self._reasons: dict[Impairment, str] = {}  # the current impairments, each with its description
+        self._suspected_until: dict[Impairment, float] = {}  # when each impairment from `_suspect` expires
+        self._sync_ms = 0  # the duration of the log's latest sync
+        self._slow_syncs_s = 0.0  # the total duration of the current run of slow syncs
+        self._leader_context = b""  # the encoded `MemberState` of the latest leader, which may be this node
+
         self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
         # A `decided_end` from an earlier heartbeat that this node has yet to reach, and when it began to wait.
         self._awaited_end = 0
         self._awaited_since = inf
         self._is_lagging = False
+
         self._useful_at = -inf  # when this node last could serve every call, or had not stepped aside
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
@@ -189,7 +192,10 @@ class Health:
         self.set_impairment(Impairment.FULL_BACKLOG, "too many writes are waiting for the disk" if is_full else None)
 
     def run(self, now: float, *, patience_timeouts: float) -> None:
-        """Publish the impairments and update `status`. A leader may decide nothing for `patience_timeouts`."""
+        """Publish the impairments and update `status`.
+
+        A leader that gets nothing decided for `patience_timeouts` election timeouts may be marked `NO_PROGRESS`.
+        """
         paxos = self._paxos
         progress = paxos.progress()
         if progress is not None and self._is_stuck(progress, patience_timeouts * progress.election_timeout_s):
@@ -218,6 +224,7 @@ class Health:
         return is_joint_quorum(self._paxos, healthy + unknown)
 
     def _update_status(self, impairments: tuple[Impairment, ...], now: float) -> None:
+        """Decide whether this node steps aside. It restricts its calls only an election timeout after doing so."""
         verdict = judge(impairments)
         wants_to_step_aside = not verdict.is_ready and verdict.fitness > Fitness.RETIRING
         has_stepped_aside = wants_to_step_aside and self._can_be_spared(verdict)
@@ -230,7 +237,7 @@ class Health:
         self.status = HealthStatus(impairments, reason, has_stepped_aside, serves)
 
     def _routine_wait_s(self) -> float:
-        """Return how long a write may have to wait even on the fastest disk to which this node could leave its work.
+        """Return how long `ROUTINE_SYNCS` syncs take on the fastest known disk. Such a wait is not a stall.
 
         A leader compares its disk with those of the live voters, and a follower with the leader's. The result is
         bounded, because the last syncs of an idle cluster may date from a stall that has ended.
@@ -263,6 +270,7 @@ class Health:
             self._is_lagging = True
 
     def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
+        """Set an impairment whose end the node cannot observe. It expires unless it is suspected again."""
         self._reasons[impairment] = reason
         self._suspected_until[impairment] = now + _SUSPICION_TIMEOUTS * self._timeout_s
 
@@ -286,9 +294,10 @@ class Health:
         return judge(leader.impairments).may_lead
 
     def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
-        """Return whether a quorum that could vote answered heartbeats `wait_s` after the last sign of progress.
+        """Return whether this leader has got nothing decided for `wait_s`, although a quorum could have voted.
 
-        A member that lags or has stalled may be unable to vote yet. Another leader would wait for it too.
+        A member counts only if it answered a heartbeat after that wait, has caught up and can vote. Any other member
+        would hold up the next leader too.
         """
         if progress.waiting_since is None:
             return False

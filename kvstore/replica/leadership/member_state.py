@@ -1,4 +1,8 @@
-"""What each member says about itself, in the opaque `context` of heartbeats and their replies."""
+"""The health, priority and version that each member reports about itself.
+
+Paxos carries a byte string, the `context`, in every heartbeat and heartbeat reply, and never looks inside. `publish`
+encodes this node's `MemberState` into the context, and `MemberState.decode` parses the context of any member.
+"""
 
 import enum
 from functools import lru_cache
@@ -11,7 +15,7 @@ from kvstore.paxos.core import Paxos
 
 
 class Impairment(enum.IntEnum):
-    """Why a node cannot do its job well. `kvstore.replica.leadership.health.VERDICTS` says what follows from each."""
+    """Why a node cannot do its job well. `VERDICTS` in `health.py` lists the consequences of each impairment."""
 
     NONE = 0
     LOW_DISK_SPACE = 1
@@ -35,9 +39,9 @@ class MemberState(NamedTuple):
     """The facts on which the leader bases membership changes and handovers.
 
     Attributes:
-        durable_epoch: The epoch of the configuration in effect in the member's state machine on disk.
+        durable_epoch: The epoch of the newest configuration that the member has put into effect and synced to disk.
         version: The highest cluster version that the member supports.
-        priority: Its leader priority.
+        priority: The member's `ReplicaConfig.leader_priority`.
         lacks_healthy_quorum: Whether the impaired members are needed for a quorum. Only the leader's view counts.
         finalizes_upgrades: Whether the member lets the leader raise the cluster version without a request.
         sync_ms: How long the last sync of its log took.
@@ -56,18 +60,18 @@ class MemberState(NamedTuple):
     def decode(context: bytes) -> "MemberState":
         """Parse a heartbeat's context. A malformed one gives the defaults, on which the leader takes no action."""
         try:
-            wire = pb.MemberState.FromString(context)
-            impairments = tuple(map(Impairment, wire.impairments))
+            message = pb.MemberState.FromString(context)
+            impairments = tuple(map(Impairment, message.impairments))
         except (DecodeError, ValueError):
             return MemberState()
         return MemberState(
-            wire.durable_epoch,
-            wire.version,
+            message.durable_epoch,
+            message.version,
             impairments,
-            wire.priority,
-            wire.lacks_healthy_quorum,
-            wire.finalizes_upgrades,
-            wire.sync_ms,
+            message.priority,
+            message.lacks_healthy_quorum,
+            message.finalizes_upgrades,
+            message.sync_ms,
         )
 
 

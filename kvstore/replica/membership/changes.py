@@ -59,7 +59,8 @@ class Join:
         replace: Replace the existing member with this node id, whichever log it had.
         replaced_storage_ids: Logs that the node found corrupt and discarded. If the existing member had one of them,
             it is replaced even without `replace`.
-        was_member: The node belonged to the cluster before. If it is unknown now, it was removed and is not added.
+        was_member: The node belonged to the cluster before. If it is no member now, it must have been removed, so the
+            request is refused.
         version: Highest cluster version that the node supports.
     """
 
@@ -185,7 +186,7 @@ def next_configuration(
 
 
 def next_epoch(changed: ClusterConfiguration, *, change_id: str = "") -> ClusterConfiguration:
-    """Turn a modified copy of a configuration into its successor."""
+    """Give a modified configuration the next epoch, and record the id of the change that led to it."""
     change_ids = (*changed.change_ids, change_id)
     return replace(changed, epoch=changed.epoch + 1, change_ids=change_ids[-CHANGE_IDS_MAX:])
 
@@ -219,13 +220,14 @@ def format_nodes(nodes: tuple[AcceptorId, ...]) -> str:
 
 
 def _unused_node_id(current: ClusterConfiguration) -> NodeId:
-    """Return the node id after the highest ever used or, if that would be too large, the lowest never used."""
+    """Return the highest node id ever used plus one. If that id is too large, return the lowest id never used."""
     used = set(map(node_id_of, current.members + current.removed))
     first = max(used) + 1 if max(used) < NODE_ID_MAX else 1
     return next(NodeId(node_id) for node_id in itertools.count(first) if node_id not in used)
 
 
 def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfiguration | Refusal:
+    """Add a learner. A node id that was removed earlier returns with the next generation."""
     node_id = change.node_id or _unused_node_id(current)
     if not 0 < node_id <= NODE_ID_MAX:
         return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
@@ -249,6 +251,7 @@ def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfigurati
 
 
 def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | Refusal:
+    """Bind a member to the joining node's storage id, after adding or replacing the member if necessary."""
     if join.node_id == 0:
         return _not_found(current, join.node_id)
     if too_old := check_version(current, join.node_id, join.version):
@@ -275,6 +278,7 @@ def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | R
 
 
 def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Join) -> ClusterConfiguration | Refusal:
+    """Drop `member` and add the joining node as its next generation, if the request justifies a replacement."""
     # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
@@ -335,6 +339,7 @@ def _promote(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfig
 
 
 def _remove(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfiguration | Refusal:
+    """Take one step of a removal: turn a voter into a leaving learner, or drop a learner."""
     if member in current.learners:
         return _drop(current, member)
     if current.voters == (member,):
@@ -348,6 +353,7 @@ def _remove(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfigu
 
 
 def _drop(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfiguration:
+    """Delete a member from the configuration at once, and record it as removed."""
     return replace(
         current,
         voters=_without(current.voters, member),

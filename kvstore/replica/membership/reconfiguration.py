@@ -1,20 +1,22 @@
-"""Carries out membership changes: any node takes requests, and the leader makes one change at a time.
+"""Carries out membership changes. `Membership` takes requests on any node, and sends them to the leader.
 
-The leader proposes a configuration only if a quorum of its voters answers heartbeats and works. A configuration
-takes effect a fixed number of slots after the one in which it is decided, so the leader fills those slots with no-ops.
-The leader then waits until the configuration is *settled*: a quorum of its voters has put it into effect and synced the
-resulting state to disk. Before that, a power failure could return the voters to the old configuration, whose members
-would be needed again. Only a settled change is acknowledged or followed by another.
+The leader's `Coordinator` makes one change at a time.
 
-A refusal is final: the change is not made later. Each copy of a request names one ballot, whose leader remembers its
-refusal, and the requester believes only the last leader that it asked. That leader first makes sure that no proposal
-of an earlier leader can still be chosen.
+The leader proposes a configuration only if a quorum of the new voters answers heartbeats and has not stalled. A
+configuration takes effect a fixed number of slots after the one in which it is decided, so the leader fills those slots
+with no-ops. The leader then waits until the configuration is *settled*: a quorum of its voters has put it into effect
+and synced the resulting state to disk. Before that, a power failure could return the voters to the old configuration,
+whose members would be needed again. Only a settled change is acknowledged or followed by another.
+
+A refusal is final: the change is not made later. Three rules ensure this. Each copy of a request is addressed to one
+ballot, and the leader of that ballot remembers its refusals. The requester accepts a refusal only from the last leader
+that it asked. And before that leader refuses, it makes sure that no proposal of an earlier leader can still be chosen.
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members and promotes learners that have caught up.
 
-The configuration also records the cluster version. Until it rises, any member can go back to the previous release, so
-it rises only on request, or if every member has `finalizes_upgrades` set.
+The configuration also records the cluster version. Once the version has risen, no member can go back to the previous
+release. The version therefore rises only on request, or if every member has `finalizes_upgrades` set.
 
 A configuration's `storage_ids` maps each member that has started at least once to the id of its log on disk.
 `promoting` lists the learners that are to become voters, and `leaving` the former voters being removed. `change_ids`
@@ -54,18 +56,22 @@ from kvstore.replica.membership.changes import (
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
 
-_REQUESTS_MAX: Final = 1024
+_REQUESTS_MAX: Final = 1024  # applies separately to local requests, received requests and remembered refusals
 _EXPIRY_RETRIES: Final = 4  # the leader drops a request that is not repeated within this many retry intervals
 
 
 @dataclass(slots=True)
 class _LocalRequest:
+    """A change that was requested on this node and has no outcome yet."""
+
     request_id: int
     message: ChangeRequest
 
 
 @dataclass(slots=True)
 class _ReceivedRequest:
+    """A request that waits on the leader. `repeated_at` is when its latest copy arrived."""
+
     sender: AcceptorId
     message: ChangeRequest
     arrived_at: float
@@ -96,12 +102,12 @@ class Membership:
         self.configuration = configuration
         self._last_taken_configuration = configuration
         self.has_work = True
-        self._requests: dict[str, _LocalRequest] = {}
-        self._queued: list[str] = []  # change ids
+        self._requests: dict[str, _LocalRequest] = {}  # by change id
+        self._queued: list[str] = []  # the ids of the changes that wait to be sent
         self._sent: LeaderRequests[str] = LeaderRequests(config, requeue=self._queued.append)
         self._request_count = 0
         self._results: list[MembershipResult] = []
-        self._ballot = ZERO_BALLOT  # of the leader to which the requests were last sent
+        self._ballot = ZERO_BALLOT  # the ballot of the leader to which the requests were last sent
         publish(paxos, version=config.version, finalizes_upgrades=config.finalizes_upgrades)
 
     def request(self, change: Change) -> int:
@@ -190,6 +196,7 @@ class Membership:
         return self._sent.next_retry_at(self._config.request_to_leader_retry_s)
 
     def _send_requests(self, leader: AcceptorId, now: float) -> None:
+        """Send the queued requests to `leader`. If the ballot has changed, resend the unanswered requests too."""
         if self._paxos.ballot != self._ballot:
             self._ballot = self._paxos.ballot
             self._sent.retry_all()
@@ -210,6 +217,7 @@ class Membership:
 
     @property
     def _has_output(self) -> bool:
+        """Whether `take_results` or `take_new_configuration` has something to return."""
         return bool(self._results) or self._last_taken_configuration is not self.configuration
 
     def _reply(self, to: AcceptorId, reply: ChangeReply) -> None:
@@ -240,7 +248,7 @@ class Coordinator:
         self._config = config
         self._paxos = paxos
         self._reply = reply
-        self._requests: dict[str, _ReceivedRequest] = {}
+        self._requests: dict[str, _ReceivedRequest] = {}  # by change id
         self._refusals: dict[str, Refusal] = {}  # so that a duplicate of a refused request cannot succeed
         self._ballot = ZERO_BALLOT  # the ballot to which the requests, the refusals and `_earlier_proposals_end` belong
         self._earlier_proposals_end: float = inf  # earlier leaders proposed only below this slot; inf until known
@@ -281,6 +289,7 @@ class Coordinator:
         )
 
     def _forget_earlier_ballot(self) -> None:
+        """If the ballot has changed, discard the requests and refusals of the previous ballot."""
         if self._ballot != self._paxos.ballot:
             self._ballot = self._paxos.ballot
             self._requests = {}
@@ -295,6 +304,7 @@ class Coordinator:
         return self._paxos.status().decided_end < self._earlier_proposals_end
 
     def _find_end_of_earlier_proposals(self) -> None:
+        """Set `_earlier_proposals_end` if it can be known yet. `displace_earlier_proposals` then fills the slots."""
         if self._paxos.may_reconfigure:
             # This node has decided every slot that earlier leaders decided, and no leader proposes more than
             # `reconfig_delay_slots` beyond its decided slots.
@@ -302,13 +312,14 @@ class Coordinator:
             self._earlier_proposals_end = min(self._earlier_proposals_end, end)
 
     def displace_earlier_proposals(self, now: float) -> None:
-        """Propose no-ops in the slots that earlier leaders may have proposed in, if a refusal waits for those."""
+        """If a refusal is waiting, propose no-ops in the slots in which earlier leaders may have proposed."""
         if self._earlier_proposals_end < inf and self._paxos.may_reconfigure:
             slots = int(self._earlier_proposals_end) - self._paxos.status().decided_end
             for _ in range(min(self._paxos.proposal_capacity, slots)):
                 self._paxos.propose(Noop(), now)
 
     def _is_settled(self, current: ClusterConfiguration, progress: ClusterProgress) -> bool:
+        """Return whether `current` is in effect on this leader, and on the disks of a quorum of its voters."""
         # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
         durable = [
             member for member, report in progress.reports.items() if _state(report).durable_epoch >= current.epoch
@@ -322,7 +333,7 @@ class Coordinator:
     def _continue_changes(self, current: ClusterConfiguration, progress: ClusterProgress, now: float) -> None:
         """Take the next step that needs no request: finish a removal or a promotion, or raise the cluster version."""
         if self._config.acceptor_id in current.leaving:
-            return  # it is handing over, and its successor continues
+            return  # this leader is handing over, and its successor continues
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
         if all(_state(report).finalizes_upgrades for report in progress.reports.values()):
@@ -379,6 +390,7 @@ class Coordinator:
         *,
         refusal: Refusal | None = None,
     ) -> None:
+        """Forget a request, and reply with the configuration, each member's progress and any `refusal`."""
         change_id = request.message.change_id
         del self._requests[change_id]
         members = tuple(self._member_progress(member, progress, now) for member in current.members)
@@ -456,7 +468,11 @@ def _state(report: MemberReport) -> MemberState:
 def _check_health(
     current: ClusterConfiguration, target: ClusterConfiguration, progress: ClusterProgress, *, since: float
 ) -> Refusal | None:
-    """Refuse `target` unless replies after the time `since` show a quorum, and that the members are ready for it."""
+    """Return a refusal if the members are not ready to move to `target`, or None if they are.
+
+    New voters must have caught up, both configurations need a live quorum, and a new cluster version must be supported.
+    A member is live if it has answered a heartbeat that was sent after the time `since`.
+    """
     live = progress.replied_since(since)
     for voter in target.voters:
         if voter in current.voters:
@@ -483,6 +499,7 @@ def _check_health(
 def _reason_not_to_promote(
     learner: AcceptorId, current: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]
 ) -> str | None:
+    """Return a message for the operator if a learner is silent, impaired or behind, and otherwise None."""
     if learner not in live:
         return f"node {node_id_of(learner)} is not responding; is it running?"
     report = progress.reports[learner]
@@ -496,7 +513,7 @@ def _reason_not_to_promote(
 def _check_impairments(
     current: ClusterConfiguration, target: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]
 ) -> Refusal | None:
-    """Refuse `target` unless the working voters are a quorum of it.
+    """Refuse `target` unless a quorum of its voters is live and can keep working.
 
     A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
     cluster depend on such a voter. A cluster that is already short of space may change, since that can be the remedy.
@@ -504,9 +521,9 @@ def _check_impairments(
     # Judge the current configuration by all reports, so that the order in which the replies to the latest heartbeat
     # arrive makes no difference.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
-    able = [member for member, verdict in verdicts.items() if verdict.may_lead]
-    lasting = [member for member in able if verdicts[member].has_room and member in progress.alive]
-    eligible = lasting if is_quorum(current, lasting) else able
+    able_to_lead = [member for member, verdict in verdicts.items() if verdict.may_lead]
+    with_room = [member for member in able_to_lead if verdicts[member].has_room and member in progress.alive]
+    eligible = with_room if is_quorum(current, with_room) else able_to_lead
     working = [member for member in live if member in eligible]
     if is_quorum(target, working):
         return None

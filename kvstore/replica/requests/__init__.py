@@ -7,6 +7,6 @@
 - `applier.py` applies decided slots, which yields the writes' results.
 - `linearizable_reads.py` holds a read until the state is recent enough.
 - `leases.py` renews and expires leases.
-- `stopwatch.py` stamps a batch with the time since the previous one, by which leases age.
-- `cluster_clock.py` stamps it with the Unix time.
+- `stopwatch.py` stamps a batch with the time since the previous batch. Leases age by that time.
+- `cluster_clock.py` stamps a batch with the Unix time.
 """

@@ -1,7 +1,9 @@
-"""Writes that nobody waits for any more, but that are on their way through the log.
+"""Tracks *abandoned* writes: writes that were cancelled after they had been proposed or forwarded.
 
-Every node still spends time on them, so they must keep counting against their caller's limits. Otherwise a caller could
-fill the log by cancelling writes. An abandoned write *settles* when it is applied or is given up as lost.
+Every node still spends time on these writes, so they must keep counting against their caller's limits. Otherwise a
+caller could fill the log by cancelling writes. An abandoned write *settles* when it is applied or is given up as lost.
+
+`WritePipeline` adds and settles the writes. Code that enforces a limit waits for them with `when_settled`.
 """
 
 from collections import OrderedDict, deque
@@ -11,11 +13,14 @@ from kvproto.command_pb2 import Entry
 
 
 class AbandonedWrites(OrderedDict[tuple[int, int], int]):
-    """Maps the (session, sequence number) of each unsettled write to its position in the order of abandonment."""
+    """Maps the (session, sequence number) of each unsettled write to its position.
+
+    The first write to be abandoned has position 1, the second has position 2, and so on.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self._count = 0
+        self._count = 0  # the latest position given out
         # Each callback, with the position of the last write that it waits for.
         self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
 
@@ -25,7 +30,7 @@ class AbandonedWrites(OrderedDict[tuple[int, int], int]):
         self.setdefault((entry.session, entry.sequence), self._count)
 
     def settle(self, entry: Entry) -> None:
-        """Stop tracking a write, if it is tracked."""
+        """Stop tracking a write, if it is tracked, and run the callbacks that have no more writes to wait for."""
         position = self.pop((entry.session, entry.sequence), None)
         if position is None:
             return
@@ -39,7 +44,7 @@ class AbandonedWrites(OrderedDict[tuple[int, int], int]):
             callback()
 
     def when_settled(self, callback: Callable[[], None]) -> None:
-        """Call `callback`, which must not use the replica, once the writes that were abandoned so far have settled."""
+        """Call `callback` once all writes abandoned so far have settled. The callback must not use the replica."""
         if self:
             self._waiting.append((self._count, callback))
         else:

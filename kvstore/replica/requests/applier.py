@@ -32,6 +32,8 @@ _SLOT_OVERHEAD_BYTES: Final = 1024
 
 
 class _QueuedSlot(NamedTuple):
+    """A decided slot that waits to be applied. A no-op has neither a `batch` nor a `configuration`."""
+
     slot: Slot
     batch: CommandBatch | None = None
     size_bytes: int = 0
@@ -82,7 +84,7 @@ class Applier:
         self._backlog: deque[_QueuedSlot] = deque()  # the decided slots that wait to be applied
         self._backlog_bytes = 0
         self.has_backlog = False
-        self._suspended: Resumable[None] | None = None
+        self._suspended: Resumable[None] | None = None  # the generator of a partly applied slot
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
         self.load_configurations(configurations)
@@ -125,6 +127,7 @@ class Applier:
         self._proposals.stopwatch.on_decided(decided, now)
 
     def _enqueue(self, decided: Sequence[DecidedValue]) -> None:
+        """Append slots to the backlog. A batch that this node proposed is reused instead of decoded again."""
         for slot_value in decided:
             match slot_value.value:
                 case Payload(data):
@@ -180,8 +183,9 @@ class Applier:
         return size_bytes
 
     def _apply_slot(self, queued: _QueuedSlot) -> Resumable[None]:
+        """Apply one slot to the store, and pass the results to the writes that wait for them."""
         slot, batch, _, configuration = queued
-        encoded = None
+        encoded = None  # the slot's configuration as the store keeps it, if the slot holds a valid configuration
         members = None
         # `decide` returns False for an outdated configuration from a deposed leader, which is applied as a no-op.
         if configuration is not None and self._schedule.decide(slot, configuration):
@@ -199,6 +203,7 @@ class Applier:
         self._corruption_check.on_applied(Slot(slot + 1), self._schedule)
 
     def _dequeue(self) -> int:
+        """Remove the oldest slot, which has been applied, from the backlog. Return its size in bytes."""
         size_bytes = self._backlog.popleft().size_bytes
         self._backlog_bytes -= size_bytes + _SLOT_OVERHEAD_BYTES
         if self._ending_leases_by_slot:
@@ -218,6 +223,7 @@ class Applier:
 
 
 def _leases_ended_by(batch: CommandBatch) -> list[int]:
+    """Return the ids of the leases that a batch revokes or expires."""
     lease_ids: list[int] = []
     for entry in batch.entries:
         match entry.WhichOneof("command"):

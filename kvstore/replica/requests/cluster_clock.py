@@ -1,10 +1,12 @@
 """The wall-clock time that a leader writes into its batches, for `kvstore.state.stamps`.
 
-It is a time that a majority of the voters' clocks have reached. A minority with wrong clocks, even if the leader is
-among them, therefore moves it by a second at most. Nodes learn each other's clocks from their handshakes, which are
-refreshed each second.
+The *cluster's time* is the latest time that a majority of the voters' clocks have reached. If three clocks show 10:00,
+10:01 and 17:00, the cluster's time is 10:01. A minority with wrong clocks, even if it includes the leader, can
+therefore move the time at most a second outside the range of the correct clocks. Nodes learn each other's clocks from
+their handshakes, which are refreshed each second.
 
-A sole voter also writes its monotonic clock, from which its next process learns how long the store was down.
+A sole voter also writes its monotonic clock into each batch. After a restart, it uses that reading to find out how long
+it was down.
 """
 
 from collections.abc import Callable
@@ -14,7 +16,8 @@ from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.types import AcceptorId, Configuration
 
-_TOLERANCE_MS: Final = 1000  # within this, a node prefers its own clock, whose reading no network has delayed
+# A node whose clock is this close to the cluster's time uses its own reading, which no network has delayed.
+_TOLERANCE_MS: Final = 1000
 _RESET_MS: Final = 60_000  # stamps that are less than this far ahead are not reset: the clocks will catch up
 _PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000  # 2026: an earlier reading is from a clock that was never set
 
@@ -61,7 +64,11 @@ class ClusterClock:
         return time_ms
 
     def stamp(self, origin: Origin, configuration: Configuration, *, latest_ms: int) -> None:
-        """Write the time into a batch. Order a reset if the state's time, `latest_ms`, is far ahead of a majority."""
+        """Write the cluster's time into `origin`, the header of a batch.
+
+        `latest_ms` is the time that the state has reached. If it is far ahead of the local clock and of a majority's
+        clocks, the batch also orders a *reset*, which sets the state's time back.
+        """
         origin.time_ms, upper_ms = self._read(configuration)
         if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
             origin.time_ms = upper_ms
@@ -73,7 +80,9 @@ class ClusterClock:
     def since_ms(self, origin: Origin) -> int:
         """Return the time since an earlier process stamped a batch as sole voter, or less if that is uncertain.
 
-        The wall clock may have been set forward, so it is trusted alone only if no lease can have a live holder.
+        Within one boot, the monotonic clock gives the exact answer. After a reboot only the wall clock is left, and it
+        may have been set forward. So if a lease holder can have survived the reboot, the result is capped at the
+        machine's uptime.
         """
         uptime_ms = self._monotonic_ms()
         if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:

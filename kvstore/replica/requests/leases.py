@@ -7,9 +7,13 @@ simply carries on.
 Renewals do not travel with the writes, because a holder must not lose its lease to another client's load. They skip the
 write queues, and are answered without waiting for the apply backlog unless a slot in it could change the answer.
 
-Messages and slots cost far more than the renewals in them. Each node therefore sends renewals once per
-`RENEWAL_INTERVAL_S` at most, and the leader proposes them as rarely, however many holders there are. A renewal that
-follows a quiet interval does not wait. Nor does an *urgent* one, whose client can do nothing until it has the answer.
+Messages and slots cost far more than the renewals in them. Each node therefore sends renewals at most once per
+`RENEWAL_INTERVAL_S`, and the leader proposes them at most that often, however many holders there are. Two kinds of
+renewal do not wait: the first after a quiet interval, and an *urgent* renewal, whose client can do nothing until it has
+the answer.
+
+Only batches advance the lease clock. While leases exist, an idle leader therefore proposes an empty batch at intervals,
+which is called a *tick*.
 """
 
 from collections import deque
@@ -37,9 +41,11 @@ RENEWAL_INTERVAL_S: Final = 0.1
 """Less than the margin that `lifetime_ms` adds to the shortest TTL, so that this wait makes no timely renewal late."""
 
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
-_RENEWALS_MAX: Final = 4096  # per message; a batch takes no further message once it has this many
+# The most leases in one message. A batch that has this many leases takes no further message.
+_RENEWALS_MAX: Final = 4096
 _EXPIRIES_MAX: Final = 256  # per batch
-_OUTAGE_MS: Final = TICK_MS + 100  # an election that follows so long after the last batch has held up renewals
+# An election that comes this long after the last batch counts as an outage, which has held up renewals.
+_OUTAGE_MS: Final = TICK_MS + 100
 _GRACE_S: Final = 1.0  # how long no lease expires after such an election
 
 
@@ -54,6 +60,8 @@ def _batch_due_at(lease_count: int, *, has_urgent: bool, previous_at: float) -> 
 
 @dataclass(slots=True)
 class _Renewal:
+    """One client request to renew leases. `ttls_s` holds the answers so far, by lease id."""
+
     lease_ids: tuple[int, ...]
     first_message_id: int  # earlier messages were sent before the client asked, so their replies do not count
     ttls_s: dict[int, int] = field(default_factory=dict)
@@ -69,12 +77,12 @@ class Renewals:
         self.sent: LeaderRequests[set[int]] = LeaderRequests(config, requeue=self._requeue)  # the unanswered lease ids
         self._pending_max = config.pending_requests_max
         self._next_request_id = 1
-        self._pending: dict[int, _Renewal] = {}
-        self._pending_count = 0
+        self._pending: dict[int, _Renewal] = {}  # by request id
+        self._pending_count = 0  # the number of leases in `_pending`
         self._waiting: dict[int, dict[int, _Renewal]] = {}  # by lease id, then by request id
-        self._queued: dict[int, None] = {}  # an ordered set of lease ids
+        self._queued: dict[int, None] = {}  # an ordered set of the lease ids that wait to be sent
         self._has_urgent = False
-        self._sent_at = -inf
+        self._sent_at = -inf  # when `take_messages` last ran
         self._responses = responses
 
     def add(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> int:
@@ -111,7 +119,7 @@ class Renewals:
         return _batch_due_at(len(self._queued), has_urgent=self._has_urgent, previous_at=self._sent_at)
 
     def take_messages(self, now: float) -> Iterator[RenewLeases]:
-        """Dequeue all renewals."""
+        """Dequeue all renewals, and yield the messages that carry them to the leader."""
         queued = iter(self._queued)
         is_urgent = self._has_urgent
         self._queued = {}
@@ -121,7 +129,10 @@ class Renewals:
             yield RenewLeases(self.sent.track(set(lease_ids), now), lease_ids, is_urgent)
 
     def on_reply(self, reply: RenewLeasesReply) -> None:
-        """Handle a reply. It counts even if the message has been retried, as all are when the leader is slow."""
+        """Respond to the requests that the leader's reply answers, or retry if the reply is a rejection.
+
+        A reply counts even if its message has been retried, because under a slow leader every message is retried.
+        """
         if not reply.ttls_s:
             self.sent.retry(reply.message_id)
         elif (unanswered := self.sent.get(reply.message_id)) is not None:
@@ -140,29 +151,33 @@ class Renewals:
             self._responses.append(LeasesRenewed(request_id, renewal.ttls_s))
 
     def _stop_waiting(self, lease_id: int, request_id: int) -> None:
+        """Record that a request no longer waits for a lease. Dequeue the lease if no other request waits for it."""
         del self._waiting[lease_id][request_id]
         if not self._waiting[lease_id]:
             del self._waiting[lease_id]
             self._queued.pop(lease_id, None)
 
     def _requeue(self, lease_ids: set[int]) -> None:
+        """Queue the leases of a retried message again, except for leases that no request waits for."""
         self._queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
         self._has_urgent = bool(self._queued)  # a retry has waited long enough
 
 
 @dataclass(slots=True)
 class _ReceivedRenewal:
+    """A `RenewLeases` message that the leader has not fully answered."""
+
     sender: AcceptorId
     message_id: int
-    lease_ids: tuple[int, ...]  # those still without a reply
+    lease_ids: tuple[int, ...]  # the leases still without a reply
 
 
 class LeaseManager:
     """Sends this node's `renewals` to the leader and, on the leader, proposes renewals, expiries and clock ticks.
 
-    One such batch is in flight at a time, so a leader that is cut off from its quorum, and from the holders, proposes
-    no expiries that a later leader would have to adopt. A batch with expiries takes the queued renewals along, even if
-    they are not due, and those are applied first.
+    Only one such batch is in flight at a time. A leader that is cut off from its quorum and from the holders thus
+    cannot pile up expiries that a later leader would have to adopt. A batch with expiries also carries the queued
+    renewals, even if they are not due. The renewals are applied before the expiries.
     """
 
     def __init__(
@@ -184,13 +199,15 @@ class LeaseManager:
         self._stopwatch = proposals.stopwatch
         self._applier = applier
         self._send = send
+
+        # On the leader, a renewal moves from `_queued` through `_in_flight` to `_decided`.
         self._queued: deque[_ReceivedRenewal] = deque()
-        self._queued_count = 0  # of leases
+        self._queued_count = 0  # the number of leases in `_queued`
         self._has_urgent = False
         self._renewed_at = -inf  # when renewals were last proposed
         self._in_flight: tuple[ProposedBatch, list[_ReceivedRenewal]] | None = None
         self._decided: deque[tuple[int, list[_ReceivedRenewal]]] = deque()  # waiting for their slot to be applied
-        self._grace_end = -inf
+        self._grace_end = -inf  # no expiry is proposed before this time
 
     def dispatch(self, leader: AcceptorId, now: float) -> None:
         """Send the queued renewals to `leader`, which may be this node."""
@@ -207,12 +224,13 @@ class LeaseManager:
             self._send(sender, RenewLeasesReply(message.message_id, {}))
 
     def on_leadership_changed(self, now: float) -> None:
-        """Drop the undecided renewals, which every node sends again after a leader change."""
+        """Drop the undecided renewals, which every node sends again. After an outage, start a grace period."""
         self._in_flight = None
         if not self._paxos.is_leader:
             self._queued = deque()
             self._queued_count = 0
-        # After a sole voter's downtime, a lease that is due has had its whole TTL, and the next run may be a short one.
+        # A restarted sole voter grants no grace period: a lease that is due has had its whole TTL, and the process may
+        # exit again before a grace period would end.
         was_alone = self._stopwatch.started_ms == -inf and self._stopwatch.downtime is not None
         is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
         self._grace_end = now + _GRACE_S if is_outage else -inf
@@ -283,6 +301,7 @@ class LeaseManager:
             self._reply(unanswered, is_applied=True)
 
     def _enqueue(self, sender: AcceptorId, message: RenewLeases) -> bool:
+        """Queue a message's renewals on the leader. Return False if the queue is full."""
         if self._queued_count >= self._config.pending_requests_max:
             return False
         self._queued.append(_ReceivedRenewal(sender, message.message_id, message.lease_ids))
@@ -291,7 +310,10 @@ class LeaseManager:
         return True
 
     def _take_repeated(self, lease_ids: Container[int]) -> list[_ReceivedRenewal]:
-        """Dequeue further renewals of these leases. While slots are slow, retries would crowd out new renewals."""
+        """Dequeue and return all further renewals of `lease_ids`, so that one batch answers them all.
+
+        Otherwise retries would crowd out new renewals while slots are slow to be decided.
+        """
         taken = []
         for renewal in self._queued:
             if repeated := tuple(lease_id for lease_id in renewal.lease_ids if lease_id in lease_ids):
@@ -302,16 +324,22 @@ class LeaseManager:
         return taken
 
     def _next_tick_at(self) -> float:
+        """Return the local time at which the lease clock needs its next tick, or inf if there are no leases."""
         return (self._stopwatch.started_ms + self._store.leases.tick_ms) / 1000 if self._store.leases.count else inf
 
     def _next_expiry_at(self) -> float:
+        """Return the local time at which to propose the next expiry, or inf if none can be proposed yet."""
         if self._applier.has_backlog or not self._store.leases.count:  # the backlog may hold the same expiries
             return inf
         wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
         return max((self._stopwatch.started_ms + wait_ms) / 1000, self._grace_end)
 
     def _reply(self, received: list[_ReceivedRenewal], *, is_applied: bool) -> list[_ReceivedRenewal]:
-        """Answer for the leases whose outcome is certain, and return the rest."""
+        """Reply for each lease whose outcome is certain, and return the renewals that still have unanswered leases.
+
+        Until the renewals' slot is applied, the outcome is certain only for an existing lease that no slot in the
+        backlog may end.
+        """
         for renewal in received:
             ttls_s = {}
             for lease_id in renewal.lease_ids:

@@ -4,9 +4,12 @@ A read may be served once leadership has been confirmed after its arrival, and t
 below the *read index* that came with the confirmation. An *attempt* is one request for a confirmation: the leader asks
 its own `Paxos` instance, and a follower sends `ReadIndex`, with the attempt's number as the message id.
 
-Attempts are numbered in order, and a read remembers only the number of the first attempt after its arrival. That
-attempt and every later one count for it, however late the answer comes; no earlier one does (Linearizable reads). A
-retry is thus just a further attempt, which takes nothing away from those still under way.
+Attempts are numbered in order, and a read remembers only the number of the first attempt after its arrival. The answer
+to that attempt, or to any later attempt, confirms the read, however late the answer comes. An earlier attempt never
+counts, because its read index may miss a write that finished before the read arrived. A retry is thus just a further
+attempt, and the attempts still under way remain valid.
+
+This module only keeps the records. `Router` makes the attempts and reports their answers.
 """
 
 from dataclasses import dataclass
@@ -36,11 +39,11 @@ class LinearizableReads:
         self._next_request_id = 1
         self._pending: dict[int, int] = {}  # each read's first attempt, by request id, in order of arrival
         self._next_attempt = config.first_message_id
-        self._latest_attempt = 0  # 0 once it has failed or timed out
-        self._confirmed_attempt = 0  # the highest so far
+        self._latest_attempt = 0  # the number of the newest attempt, or 0 once it has failed or timed out
+        self._confirmed_attempt = 0  # the highest attempt confirmed so far
         self.sent_at = inf
         self._confirming: dict[ReadId, int | RemoteReader] = {}  # a leader's own attempts, and those of its followers
-        self._awaiting_apply: list[tuple[Slot, int]] = []  # (read index, attempt)
+        self._awaiting_apply: list[tuple[Slot, int]] = []  # the (read index, attempt) pairs of confirmed attempts
 
     def add(self) -> int:
         """Queue a local read and return its request id. Raises `Overloaded` at the limit."""
@@ -80,7 +83,7 @@ class LinearizableReads:
         self._confirming[read_id] = asker
 
     def pop_asker(self, read_id: ReadId) -> int | RemoteReader:
-        """Undo `track_confirmation`, and return its `asker`."""
+        """Remove and return the local attempt or the follower's request that waits for `read_id`."""
         return self._confirming.pop(read_id)
 
     def on_answer(self, attempt: int, *, confirmed: bool, index: Slot) -> None:
@@ -101,15 +104,15 @@ class LinearizableReads:
         applied_attempts = [attempt for index, attempt in self._awaiting_apply if index <= applied_end]
         newest_applied = max(applied_attempts, default=0)
 
-        ready = []
+        ready_ids = []
         oldest_waiting = self._next_attempt
         for request_id, first_attempt in self._pending.items():
             if first_attempt > newest_applied:
                 oldest_waiting = first_attempt
                 break
-            ready.append(request_id)
+            ready_ids.append(request_id)
 
-        for request_id in ready:
+        for request_id in ready_ids:
             del self._pending[request_id]
-        self._awaiting_apply = [(index, later) for index, later in self._awaiting_apply if later >= oldest_waiting]
-        return ready
+        self._awaiting_apply = [(index, number) for index, number in self._awaiting_apply if number >= oldest_waiting]
+        return ready_ids

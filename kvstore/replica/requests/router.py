@@ -3,7 +3,8 @@
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
 To *confirm* a read, the leader checks that it still leads, and names the log position (the read index) that must be
-applied before the read is served. Leases are etcd's key leases; a *lease request* is a keep-alive or a TTL query.
+applied before the read is served. A *forward* is a batch of writes that a follower sends to the leader. The replica's
+loop calls `dispatch` to send requests, and `take_responses` to collect the answers.
 """
 
 from collections.abc import Callable
@@ -60,7 +61,7 @@ class Router:
         self._send = send
         self._reachable: dict[AcceptorId, None] = {}  # used as a set
         self._backoff_until = -inf  # -inf while not backing off
-        self._slow_link_until = -inf  # data to or from the leader counts as under way until then
+        self._slow_link_until = -inf  # until then, forwards get the longer timeout for a slow link
 
     def receive(
         self,
@@ -91,6 +92,7 @@ class Router:
                     self._back_off(now)
 
     def _on_read_index(self, sender: AcceptorId, message: ReadIndex, now: float) -> None:
+        """Start to confirm leadership for a follower's reads, or reject the request if this node does not lead."""
         if not self._paxos.is_leader:
             self._send(sender, ReadIndexReply(message.message_id, confirmed=False, index=Slot(0)))
             return
@@ -98,7 +100,7 @@ class Router:
         self._reads.track_confirmation(read_id, RemoteReader(sender, message.message_id))
 
     def on_slow_transfer(self, peer: AcceptorId, now: float) -> None:
-        """Note that a message to or from `peer` has arrived in part."""
+        """Note that only part of a message to or from `peer` has arrived. If `peer` leads, retry forwards later."""
         if peer == self._paxos.leader:
             self._slow_link_until = now + self._config.forwarded_write_timeout_s
 
@@ -174,6 +176,7 @@ class Router:
             self._leases.dispatch(leader, now)
 
     def _propose(self, now: float) -> None:
+        """As leader, propose the lease updates that are due, and then the queued writes."""
         if self._leases.next_proposal_at() <= now and self._paxos.proposal_capacity:
             self._leases.propose_due(now)
         if self._writes.queue.request_count and not self._is_behind:
@@ -234,6 +237,7 @@ class Router:
         return deadline
 
     def _next_reply_timeout_at(self) -> float:
+        """Return when the next read index request or renewal times out, or inf if none is unanswered."""
         timeout_s = self._retry_timeout_s
         return min(self._reads.sent_at + timeout_s, self._renewals.sent.next_retry_at(timeout_s))
 
@@ -250,7 +254,7 @@ class Router:
         return max(retry_at, postponed_until)
 
     def _retry_forwards(self, now: float) -> None:
-        """Repeat overdue forwards, but wait much longer while they or their results are probably just slow."""
+        """Retry overdue forwards. Use a much longer timeout while the link is slow or this node is catching up."""
         timeout_s = self._config.forwarded_write_timeout_s
         if now < self._writes.forwards.next_retry_at(timeout_s):
             return
@@ -262,6 +266,7 @@ class Router:
         self._writes.forwards.retry_overdue(now, timeout_s)
 
     def _dispatch_reads(self, now: float) -> None:
+        """Request a read index from the local `Paxos` if this node leads, and otherwise from the leader."""
         if self._paxos.is_leader:
             self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.start_attempt())
         elif (leader := self._available_leader()) is not None:
@@ -279,11 +284,11 @@ class Router:
         if leader is None:
             return
         while queue.request_count:
-            taken = queue.take(now)
-            if taken is None:
+            outgoing = queue.take(now)
+            if outgoing is None:
                 break
-            message_id = self._writes.forwards.track(taken.local, now)
-            self._send(leader, Forward(message_id, taken.batch))
+            message_id = self._writes.forwards.track(outgoing.local, now)
+            self._send(leader, Forward(message_id, outgoing.batch))
 
     def _next_forward_at(self) -> float:
         """Return until when the queued writes wait for their batch to grow. `Proposals` describes the policy."""

@@ -1,4 +1,9 @@
-"""Measures the intervals by which a proposer's batches advance the lease clock (`kvstore.state.leases.LeaseClock`)."""
+"""Measures how far each proposed batch advances the lease clock (`kvstore.state.leases.LeaseClock`).
+
+The state machine reads no real clock. Instead, `Proposals` stamps each batch with the time since the previous batch,
+and the lease clock adds up these intervals. To keep that clock running, an idle leader proposes an empty batch, a
+*tick*, every `tick_ms`.
+"""
 
 from collections.abc import Callable, Iterable
 from math import inf
@@ -12,7 +17,7 @@ from kvstore.paxos.types import Payload
 from kvstore.state.reader import StoreReader
 
 _LATE_MAX_MS: Final = 600
-"""Between two decisions, all proposed batches together advance the lease clock by at most one tick plus this margin.
+"""Between two decisions, all proposed batches together advance the lease clock by at most `tick_ms` plus this margin.
 
 A longer gap between batches means a stall or an outage, during which no holder could renew its lease.
 
@@ -63,7 +68,10 @@ class Stopwatch:
         return int(max(0, capped_ms))
 
     def stamp(self, origin: Origin, now: float) -> None:
-        """Record the elapsed time in a batch that is about to be proposed, and restart the stopwatch."""
+        """Record the elapsed time in a batch that is about to be proposed, and restart the stopwatch.
+
+        `origin` is the batch's header. Its `decided_end` says where in the log the measured interval began.
+        """
         origin.elapsed_ms = self.elapsed_ms(now)
         origin.decided_end = self._decided_end
         self._stamped_ms += origin.elapsed_ms
@@ -80,7 +88,8 @@ class Stopwatch:
                 # even if this node proposes its next batch in another ballot.
                 if item.slot == self._decided_end:
                     self._decided_end += 1
-            # Without a leader, the node is replaying its log. That time counts as part of the outage.
+            # The slot holds another node's batch. If there is no leader, this node is only replaying its log, and the
+            # stopwatch keeps running, because that time counts as part of the outage.
             elif self._paxos.leader is not None:
                 self._restart(now)
                 return

@@ -1,6 +1,7 @@
-"""The queue in which writes wait to be proposed or forwarded. On the leader, the followers' forwards wait there too.
+"""The queue in which writes wait to be batched. A leader proposes each batch, and a follower forwards it.
 
-The limits count client requests, of which an entry may hold several.
+On the leader, the batches from followers (*forwards*) wait in the same queue. An *entry* is one command for the log. It
+may hold several client requests, as a put batch does. The limits count requests, not entries.
 """
 
 from collections import deque
@@ -14,16 +15,18 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.paxos.types import AcceptorId
 from kvstore.state.put_batch import count_requests
 
-# A batch that is still small is taken this long after the previous one. A busy cluster in one region is quicker anyway.
+# A small batch stops waiting for more writes this long after the previous batch. A busy cluster in one region takes its
+# batches sooner anyway.
 _BATCH_INTERVAL_S: Final = 0.025
-_BATCHES_PER_ROUND_TRIP: Final = 8  # limit on small batches: half of the slots that may be in flight
+# The most small batches per round trip, which is half of the slots that may be in flight.
+_BATCHES_PER_ROUND_TRIP: Final = 8
 
 
 class Write:
     """An entry that originates on this node. The object identifies the write until it is answered.
 
     Attributes:
-        attempts: How often it was proposed or forwarded. Each attempt may be applied at any later time.
+        attempts: How often the write was proposed or forwarded. Each attempt may be applied at any later time.
         is_in_flight: Whether its latest attempt has been neither applied nor given up as lost.
         is_wanted: False once it has been answered, cancelled or submitted again. It is then sent no more.
     """
@@ -61,8 +64,8 @@ class ProposedBatch:
     batch: CommandBatch
     local: list[Write]
     request_count: int = 0
-    forwarded_by: tuple[AcceptorId, ...] = ()
-    decided_in: int | None = None  # the slot
+    forwarded_by: tuple[AcceptorId, ...] = ()  # the followers whose writes are in the batch
+    decided_in: int | None = None  # the batch's slot, once it is decided
 
 
 class WriteQueue:
@@ -76,13 +79,13 @@ class WriteQueue:
     def __init__(self, *, requests_max: int, bytes_max: int) -> None:
         self._requests_max = requests_max
         self._bytes_max = bytes_max
-        self._taken_at = -inf
+        self._taken_at = -inf  # when the previous batch was taken
         self._items: deque[Write | ReceivedForward] = deque()
         self.request_count = 0
         self.forwarded_count = 0
 
     def add(self, item: Write | ReceivedForward) -> None:
-        """Append an item."""
+        """Append a local write or a follower's forward."""
         self._items.append(item)
         self.request_count += item.request_count
         if type(item) is ReceivedForward:
@@ -96,6 +99,9 @@ class WriteQueue:
     def due_at(self, *, in_flight: int, round_trip_s: float, is_log_syncing: bool = False) -> float:
         """Return when to take a batch while `in_flight` earlier requests are under way; -inf means at once.
 
+        A batch is due at once if nothing is in flight, if the batch is full, or if as many requests are queued as are
+        in flight. Otherwise it may grow for a limited time. The result is inf if the queue is empty.
+
         Args:
             is_log_syncing: If true, a batch that is taken now would only wait for the next sync, so it may grow.
         """
@@ -108,37 +114,41 @@ class WriteQueue:
         return self._taken_at + max(_BATCH_INTERVAL_S, round_trip_s / _BATCHES_PER_ROUND_TRIP)
 
     def take(self, now: float) -> ProposedBatch | None:
-        """Dequeue a batch, and count an attempt for its writes. An item that exceeds a limit gets a batch to itself."""
+        """Dequeue a batch and count an attempt for each of its local writes. Return None if no wanted item is queued.
+
+        An item that exceeds a limit by itself gets a batch of its own.
+        """
         self._taken_at = now
-        taken = ProposedBatch(CommandBatch(), [])
+        proposal = ProposedBatch(CommandBatch(), [])
         items = self._items
         size_bytes = 0
-        add_entry = taken.batch.entries.add  # `extend` would copy each entry three times, by encoding and decoding it
+        # `extend` would copy each entry three times, by encoding and decoding it.
+        add_entry = proposal.batch.entries.add
 
         while items:
             item = items.popleft()
             if item.is_wanted:
-                requests = taken.request_count + item.request_count
+                requests = proposal.request_count + item.request_count
                 size_bytes += item.size_bytes
                 exceeds_limit = requests > self._requests_max or size_bytes > self._bytes_max
-                if exceeds_limit and taken.request_count:
+                if exceeds_limit and proposal.request_count:
                     items.appendleft(item)
                     break
 
-                taken.request_count = requests
+                proposal.request_count = requests
                 if isinstance(item, Write):
                     item.attempts += 1
                     item.is_in_flight = True
-                    taken.local.append(item)
+                    proposal.local.append(item)
                     add_entry().CopyFrom(item.entry)
                 else:
                     self.forwarded_count -= item.request_count
-                    if item.sender not in taken.forwarded_by:
-                        taken.forwarded_by += (item.sender,)
+                    if item.sender not in proposal.forwarded_by:
+                        proposal.forwarded_by += (item.sender,)
                     for entry in item.entries:
                         add_entry().CopyFrom(entry)
             self.request_count -= item.request_count
-        return taken if taken.request_count else None
+        return proposal if proposal.request_count else None
 
     def take_received_forwards(self) -> list[ReceivedForward]:
         """Dequeue all forwards, for a node that is not the leader to reject."""

@@ -4,8 +4,9 @@ Every client write belongs to a retry session, so the state machine applies it o
 without a result are therefore simply resent when the leader changes, the link to the leader is restored, or a *forward*
 (a batch that a follower sends to the leader to propose) is rejected or times out.
 
-For clients that have no session, such as etcd's, the node opens one of its own through the log, on first use. If the
-state machine expires it, the writes that were certainly not applied move to a new one.
+For clients that have no session, such as etcd's, the node opens its *own session* through the log, on first use. If the
+state machine expires that session, the writes that were certainly not applied move to a new session. A session is
+*attached* to a node while that node accepts its writes.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
@@ -40,8 +41,8 @@ class WritePipeline:
     """Tracks writes from submission until they are applied on this node.
 
     Args:
-        window: How many responses a session caches for retries. The node's sequence numbers may run no further ahead of
-            the lowest one without a result.
+        window: How many responses a session caches for retries. In the node's own session, a new sequence number may be
+            at most this far ahead of the lowest number that has no result.
 
     Attributes:
         responses: The responses from `on_applied`, for the caller to remove and deliver.
@@ -63,10 +64,11 @@ class WritePipeline:
         # The node's own session
         self._session = 0  # 0 while none is open
         self._own_sessions: set[int] = set()  # includes expired ones, whose writes still get results
-        self._own_open_request_id = 0
+        self._own_open_request_id = 0  # the id of the latest request to open the own session
         self._next_sequence = 1
-        self._unnumbered: OrderedDict[Write, None] = OrderedDict()  # wait for the session to open or to have room
-        self._sessionless_count = 0
+        # An ordered set of the writes that wait for the session to open or to have room.
+        self._unnumbered: OrderedDict[Write, None] = OrderedDict()
+        self._sessionless_count = 0  # the unanswered requests from `add`, numbered or not
 
     # Writes without a session
 
@@ -192,13 +194,17 @@ class WritePipeline:
         return True
 
     def _forget(self, write: Write) -> None:
+        """Stop waiting for a write's result. If the write is still in flight, track it as abandoned."""
         write.is_wanted = False
         self.pending_count -= write.request_count
         if write.is_in_flight:
             self.abandoned.add(write.entry)
 
     def _after_cancelling(self) -> None:
-        """Use the room that became free, and keep the queue bounded while clients time out without a leader."""
+        """Queue the waiting writes that now fit, and purge the queue if it holds mostly cancelled writes.
+
+        Without a leader nothing drains the queue, so the writes of clients that time out would pile up.
+        """
         self._number_waiting_writes()
         queued_locally = self.queue.request_count - self.queue.forwarded_count
         if queued_locally > 2 * self.pending_count + _CANCELLED_MAX:
@@ -223,6 +229,7 @@ class WritePipeline:
         self.forwards.forget_oldest_while(lambda sent: not any(map(self._is_unsettled, sent)))
 
     def _is_unsettled(self, write: Write) -> bool:
+        """Return whether a write still needs a result, or was abandoned and is still in flight."""
         return _awaits_result(write) or (write.entry.session, write.entry.sequence) in self.abandoned
 
     def resend(self, proposals: Iterable[ProposedBatch]) -> None:
@@ -233,6 +240,7 @@ class WritePipeline:
             local.clear()  # so that a later call does not requeue them twice
 
     def _requeue(self, sent: list[Write]) -> None:
+        """Give up the latest attempt of these writes as lost, and requeue the writes that still need a result."""
         for write in sent:
             write.is_in_flight = False
             self.abandoned.settle(write.entry)
@@ -276,13 +284,15 @@ class WritePipeline:
             self.forwards.unanswered.clear()
 
     def _complete(self, write: Write, result: Result) -> Result:
+        """Stop tracking an applied write, and return the result to report to its client."""
         write.is_in_flight = False
         self._forget(write)
         if write.attempts > 1 and isinstance(result, Rejection) and result.session_expired:
-            return replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
+            return replace(result, outcome_unknown=True)  # an earlier copy may have preceded the expiry
         return result
 
     def _complete_sessionless(self, write: Write, result: Result) -> None:
+        """Respond to a write of the node's own session, or retry it in a new session if that is needed and safe."""
         if isinstance(result, Rejection) and result.session_expired:
             if write.entry.session == self._session:
                 self._session = 0
@@ -295,6 +305,7 @@ class WritePipeline:
         self.responses.append(WriteApplied(write, result))
 
     def _complete_open_session(self, request: OpenRetrySession, session: int) -> None:
+        """Start to use a newly opened session, or report it to its client. Ignore the requests of other processes."""
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if not is_ours or request.number not in self._opening:
             return
@@ -310,6 +321,7 @@ class WritePipeline:
 
 
 def _awaits_result(write: Write) -> bool:
+    """Return whether a write is wanted and will get a result. Internal entries without a session get none."""
     return write.is_wanted and (write.entry.session > 0 or write.entry.HasField("open_session"))
 
 
@@ -317,8 +329,9 @@ class Proposals:
     """The leader's proposals in flight, and its batching policy.
 
     An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or until
-    a batch is full. A steady load thus spreads evenly over a few slots. Where slots take long, because nodes are far
-    apart or disks are slow, waiting for them would double a write's latency, so the wait is limited in time.
+    a batch is full. A steady load thus spreads evenly over a few slots. Slots take long to decide if nodes are far
+    apart or disks are slow. Waiting for the earlier slots would then double a write's latency, so the wait also has a
+    time limit (`WriteQueue.due_at`).
     """
 
     def __init__(
@@ -339,7 +352,7 @@ class Proposals:
         self._log_queue = log_queue
         self._config = config
         self._next_batch_number = 1
-        self._delayed_until = -inf
+        self._delayed_until = -inf  # the quota holds back the next batch until this time
         self.stopwatch = stopwatch
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
@@ -370,7 +383,7 @@ class Proposals:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
         origin = proposal.batch.origin
         config = self._config
-        # These also make the batch's bytes unique, as `Paxos.propose` requires.
+        # These fields identify the proposer. They also make the batch's bytes unique, as `Paxos.propose` requires.
         origin.acceptor_id = config.acceptor_id
         origin.incarnation = config.incarnation
         origin.start_id = config.start_id
@@ -400,7 +413,10 @@ class Proposals:
         return proposal
 
     def discard(self, proposal_ids: Iterable[ProposalId]) -> None:
-        """Remove proposals that this node will not apply. If they are lost, a leader change requeued their writes."""
+        """Remove proposals that this node will not apply.
+
+        The writes of a lost proposal need no resending here, because the leader change has already requeued them.
+        """
         for proposal_id in proposal_ids:
             self.in_flight.pop(proposal_id, None)  # membership changes are never in `in_flight`
 

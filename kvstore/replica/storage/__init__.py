@@ -1,6 +1,6 @@
-"""What is kept, and for how long.
+"""Storage maintenance: when a replica writes to disk, which data it discards, and how it enforces quotas.
 
-- `maintainer.py` is what the loop calls, and proposes compactions and session expiries. Start here.
+- `maintainer.py` is the loop's entry point, and proposes compactions and session expiries. Start here.
 - `disk_scheduler.py` schedules this node's commits and checkpoints, and deletes compacted rows.
 - `compaction.py` chooses the history of the keys to discard.
 - `log_truncation.py` chooses the slots of the log to discard.

@@ -1,10 +1,13 @@
-"""Which history is kept. `revision_to_compact` is the whole rule, and `AutoCompactor` gathers what it needs.
+"""Automatic compaction. `revision_to_compact` holds the policy, and `AutoCompactor` gathers its inputs.
 
-The leader decides, and proposes an ordinary compaction. No write waits for one: history that exceeds its budget stays
-until the compaction is applied (`kvstore.replica.storage.quota`).
+History has *expired* once it is older than `HistoryRetention` requires. A *budget* is the room that a quota leaves for
+history. `Maintainer` polls the compactor.
 
-Deleted keys are history like any other, so a large delete in a full store discards everything before it. Sparing older
-revisions would leave the space taken, because a compaction can only discard the oldest.
+The leader chooses the revision, and proposes an ordinary compaction. No write waits for a compaction: history that
+exceeds its budget stays until the compaction is applied (`kvstore.replica.storage.quota`).
+
+Deleted keys are history like any other, so a large delete in a full store discards all history before the delete. There
+is no other way to free the space, because a compaction always discards the oldest revisions first.
 """
 
 from collections import deque
@@ -16,7 +19,7 @@ from kvstore.replica.config import HistoryRetention
 from kvstore.replica.storage.quota import HistoryLimit, Quota
 from kvstore.state.reader import StoreReader
 
-_STEPS: Final = 8  # history is compacted in steps of this fraction of its age, length or size
+_STEPS: Final = 8  # history is compacted in steps of 1/_STEPS of its age, length or size
 _REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
 
 
@@ -30,6 +33,7 @@ def revision_to_compact(*, compacted: int, expired: int, quiet: HistoryLimit, bu
     """
 
     def to_fit(limit: HistoryLimit) -> int:
+        """Return the revision that brings the history one step below `limit`, or `compacted` if it already fits."""
         if limit.history.kept_bytes(compacted) <= limit.bytes_max:
             return compacted
         return limit.history.revision_keeping(limit.bytes_max * (1 - 1 / _STEPS))
@@ -50,8 +54,8 @@ class CounterSampler:
     def __init__(self, *, age_s: float) -> None:
         self._age_s = age_s
         self._samples: deque[_Sample] = deque()
-        self._last_returned: int | None = None
-        self.next_deadline = -inf
+        self._last_returned: int | None = None  # the latest value that `poll` returned, for `resume`
+        self.next_deadline = -inf  # `poll` does nothing before this time
 
     def recall(self, now: float, value_before: Callable[[float], int | None]) -> None:
         """Replace the samples with past values of the counter.
@@ -106,8 +110,8 @@ class AutoCompactor:
         self._store = store
         self._quota = quota
         self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
-        self._expired_revision = 0
-        self._proposed_revision = 0
+        self._expired_revision = 0  # the history below this revision has expired
+        self._proposed_revision = 0  # the latest result of `poll`, which may not be applied yet; 0 if there is none
         self.early_count = 0
 
     def recall(self, now: float, *, time_ms: int) -> None:
@@ -127,7 +131,10 @@ class AutoCompactor:
             self._sampler.resume(paused_s=paused_s)
 
     def poll(self, now: float, *, is_leader: bool) -> int | None:
-        """Return the revision to compact now, if any. Each is returned once. A follower only keeps track of time."""
+        """Return the revision to compact now, or None if no new compaction is due.
+
+        A follower always gets None. It polls only to keep track of which revisions have expired.
+        """
         store = self._store
         compacted = max(store.compacted_revision, self._proposed_revision)
         self._update_expired_revision(now, compacted=compacted)
@@ -149,13 +156,14 @@ class AutoCompactor:
         return revision
 
     def _update_expired_revision(self, now: float, *, compacted: int) -> None:
+        """Advance `_expired_revision` according to the retention, which is either an age or a number of revisions."""
         revision = self._store.revision
-        count = self._retention.revisions
+        retained_count = self._retention.revisions
         if self._sampler is not None:
             old_revision = self._sampler.poll(now, counter=revision)
             if old_revision:
                 self._expired_revision = old_revision
-        elif count is not None:
-            step = max(count // _STEPS, _REVISIONS_STEP_MIN)
-            if revision - count >= max(compacted, self._expired_revision) + step:
-                self._expired_revision = revision - count
+        elif retained_count is not None:
+            step = max(retained_count // _STEPS, _REVISIONS_STEP_MIN)
+            if revision - retained_count >= max(compacted, self._expired_revision) + step:
+                self._expired_revision = revision - retained_count

@@ -24,7 +24,8 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.reader import StoreReader
 
 CHECK_INTERVAL_SLOTS = 1000
-_RETAINED_CHECKS_MAX = 8
+_RETAINED_CHECKS_MAX = 8  # the hashes of older checks are forgotten
+# The bounds of the backoff between checks while this node's alarm is active.
 _RECHECK_MIN_S = 1.0
 _RECHECK_MAX_S = 60.0
 
@@ -34,8 +35,8 @@ class DigestTable:
 
     def __init__(self, acceptor_id: AcceptorId) -> None:
         self._acceptor_id = acceptor_id
-        self._local: dict[Slot, tuple[StateDigest, Collection[AcceptorId]]] = {}
-        self._remote: dict[Slot, dict[AcceptorId, StateDigest]] = {}
+        self._local: dict[Slot, tuple[StateDigest, Collection[AcceptorId]]] = {}  # the local hash, and the voters
+        self._remote: dict[Slot, dict[AcceptorId, StateDigest]] = {}  # the peers' hashes, by sender
 
     def add_local(self, local: StateDigest, voters: Collection[AcceptorId]) -> None:
         """Record this replica's hash, and the voters at its slot."""
@@ -71,6 +72,7 @@ class DigestTable:
         return None
 
     def _majority(self, local: StateDigest, voters: Collection[AcceptorId]) -> bytes | None:
+        """Return the hash that a majority of `voters` reported for the slot of `local`, or None if there is none."""
         digests = self._digests_of_voters(local, voters)
         for digest in digests:
             if 2 * digests.count(digest) > len(voters):
@@ -78,6 +80,7 @@ class DigestTable:
         return None
 
     def _digests_of_voters(self, local: StateDigest, voters: Collection[AcceptorId]) -> list[bytes]:
+        """Return the hashes that voters, possibly including this node, have reported for the slot of `local`."""
         by_sender = self._remote.get(local.end, {}) | {self._acceptor_id: local}
         return [message.digest for sender, message in by_sender.items() if sender in voters]
 
@@ -177,6 +180,11 @@ class CorruptionCheck:
         return self._alarm in self._store.alarms.all()
 
     def _evaluate(self) -> None:
+        """Act on the hashes collected so far.
+
+        Raise `StateCorrupt` if a majority disagrees with this node. Activate this node's alarm if no hash has a
+        majority, and clear the alarm if a majority agrees with this node.
+        """
         mismatch = self._digests.find_mismatch()
         if mismatch is not None:
             raise StateCorrupt(mismatch)

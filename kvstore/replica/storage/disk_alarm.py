@@ -1,4 +1,8 @@
-"""The leader's NOSPACE alarm for full disks, which keeps the remaining space for deletes and compaction."""
+"""Raises the NOSPACE alarm when disks are nearly full, to keep the remaining space for deletes and compaction.
+
+Each voter reports in its heartbeat replies whether its disk has room. The leader proposes a `DiskAlarm` entry that
+lists the voters without room. An entry with an empty list ends the alarm. `Maintainer` runs the check periodically.
+"""
 
 from collections.abc import Callable
 from math import inf
@@ -12,14 +16,17 @@ from kvstore.state.reader import StoreReader
 
 
 class DiskAlarmProposer:
-    """Uses `submit` to raise the alarm while no quorum of live voters has room, and to end it once a quorum has."""
+    """Raises the alarm while no quorum of live voters has room, and ends the alarm once a quorum has room again.
+
+    `submit` queues an entry for the log. The entry may be lost, so it is repeated until the store shows its effect.
+    """
 
     def __init__(self, paxos: Paxos, store: StoreReader, *, submit: Callable[[Entry], object]) -> None:
         self._paxos = paxos
         self._store = store
         self._submit = submit
-        self._submitted: list[int] = []
-        self._resubmit_at = -inf
+        self._submitted: list[int] = []  # the member ids in the latest submitted entry
+        self._resubmit_at = -inf  # when the same ids may be submitted again
 
     def run(self, now: float) -> None:
         """As leader, bring the alarm up to date."""
@@ -27,11 +34,11 @@ class DiskAlarmProposer:
             return
         configuration = self._paxos.configurations()[0].configuration
         verdicts = live_verdicts(progress, now)
-        live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
-        out_of_disk = [voter for voter in live if voter in verdicts and not verdicts[voter].has_room]
+        live_voters = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
+        out_of_disk = [voter for voter in live_voters if voter in verdicts and not verdicts[voter].has_room]
 
         # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
-        with_room = [voter for voter in live if voter not in out_of_disk]
+        with_room = [voter for voter in live_voters if voter not in out_of_disk]
         known_with_room = [voter for voter in with_room if voter in progress.reports]
         if len(known_with_room) >= configuration.quorum_size:
             member_ids: list[int] = []

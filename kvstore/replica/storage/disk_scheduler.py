@@ -1,6 +1,9 @@
-"""When a node commits and checkpoints its state, deletes compacted rows and truncates its log.
+"""Decides when a node commits and checkpoints its state, deletes compacted rows and truncates its log.
 
-Each node does these at its own pace. None of them changes a key or involves a peer.
+A *commit* ends the state's SQLite transaction, and a *checkpoint* makes the committed state durable. *Garbage
+collection* (GC) deletes the rows that a compaction has made obsolete.
+
+Each node does this work at its own pace, driven by `Maintainer`. None of it changes a key or involves a peer.
 """
 
 from collections.abc import Callable
@@ -13,14 +16,16 @@ from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.quota import Pressure, Quota
 from kvstore.state.store import StoreMaintainer
 
+# Applied slots are committed as soon as one of these three limits is reached.
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
-_GC_INTERVAL_S: Final = 0.01
+
+_GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
 _GC_ROWS: Final = 128  # rows to garbage-collect per step, plus one for each row written since the previous step
-_GC_EXTRA_ROWS_MAX: Final = 4096
+_GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`
 _GC_WRITES_MIN: Final = 32  # scattered writes per checkpoint; a slow cloud volume needs a quarter of a second for them
-_GC_CHECKPOINT_S: Final = 0.1
+_GC_CHECKPOINT_S: Final = 0.1  # the target duration of a checkpoint during collection
 _GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writes that follow a huge delete
 
 
@@ -28,13 +33,14 @@ class GarbageCollectionScheduler:
     """Deletes compacted rows and then vacuums free pages, in steps small enough not to delay clients.
 
     Nothing is applied during a checkpoint. Collection makes checkpoints longer, by an amount that depends on the disk
-    and on how scattered the rows are. It therefore starts with few `ScatteredWrites` per checkpoint, and adapts their
-    number so that a checkpoint takes `_GC_CHECKPOINT_S`. After each checkpoint, it pauses for twice the checkpoint's
-    duration, to leave the disk to clients.
+    and on how scattered the rows are. The store estimates the resulting disk writes in `ScatteredWrites`. This
+    scheduler first allows few such writes per checkpoint, and then adapts the limit so that a checkpoint takes
+    `_GC_CHECKPOINT_S`. After each checkpoint, it pauses for twice the checkpoint's duration, to leave the disk to
+    clients.
 
     Writes can outrun that pace. From `Pressure.KEEP_PACE` on, collection does not pause, and must delete two bytes for
-    each byte that is written, however scattered the rows are. The second byte wins back the room that was lost during a
-    backup or a snapshot.
+    each byte that is written, however scattered the rows are. The bytes that it has yet to delete are *owed*. The
+    second byte wins back the room that was lost during a backup or a snapshot.
     """
 
     def __init__(self, store: StoreMaintainer, quota: Quota) -> None:
@@ -45,7 +51,7 @@ class GarbageCollectionScheduler:
         self._written_bytes = self._count_written_bytes()
         self._writes = store.scattered_writes
         self._writes.limit = float(_GC_WRITES_MIN)
-        self._writes_max = float(_GC_WRITES_MIN)
+        self._writes_max = float(_GC_WRITES_MIN)  # the adapted limit, which each step copies to `_writes.limit`
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
 
     @property
@@ -100,6 +106,7 @@ class GarbageCollectionScheduler:
         self._writes.owed_bytes = min(owed_bytes, _GC_OWED_BYTES_MAX) if is_urgent else 0
 
     def _count_written_bytes(self) -> int:
+        """Return a running total of row bytes, whose growth shows how much has been written."""
         index = self._store.key_index
         return index.live_bytes + index.history_in_database.total_bytes
 
@@ -148,12 +155,12 @@ class DiskScheduler:
         )
         self._store = store
         self._collector = GarbageCollectionScheduler(store, quota)
-        self._commit_at = inf
+        self._commit_at = inf  # when the next commit is due; inf while no applied slot waits for a commit
         self._uncommitted_bytes = 0
         self.due_at = -inf
         self.needs_checkpoint = False
         self.checkpointing_since = inf
-        self._truncation_target = first_slot
+        self._truncation_target = first_slot  # the slot that `prepare_truncation` last returned
 
     @property
     def is_collection_owed(self) -> bool:
@@ -186,7 +193,10 @@ class DiskScheduler:
         self.due_at = -inf
 
     def prepare_truncation(self) -> Slot | None:
-        """Return the log's new first slot, if it has one and the effects of all earlier slots are durable."""
+        """Return the slot below which to truncate the log now, or None.
+
+        Slots may be deleted only once the state that results from them is durable. Until then, request a checkpoint.
+        """
         target = self.log_retention.first_slot
         if target == self._truncation_target:
             return None

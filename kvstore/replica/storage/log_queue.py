@@ -1,8 +1,9 @@
-"""The owner of a running node's acceptor log. Every write and every read waits here while the log waits for the disk.
+"""Queues all reads and writes of a running node's acceptor log, because the log cannot be used during a sync.
 
-One sync runs at a time, outside the node's loop. Whatever comes up meanwhile stays in memory, and shares the next sync.
-The node goes on deciding and applying slots with its peers' votes, so a stalled disk holds up only its own promises
-and votes, until the queue is full. `kvstore.state.unlogged` says how the applied slots survive a crash meanwhile.
+One sync runs at a time, outside the node's loop. Records that arrive during a sync stay in memory, and share the next
+sync. The node goes on deciding and applying slots with its peers' votes, so a stalled disk holds up only its own
+promises and votes, until the queue is full. `kvstore.state.unlogged` says how the applied slots survive a crash
+meanwhile.
 """
 
 from collections.abc import Callable, Hashable, Iterator
@@ -37,14 +38,16 @@ class LogQueue:
         self._paxos = paxos
         self._encode_record = encode_record
         self._bytes_max = bytes_max
+
+        # The work that waits for the log, and the sync in progress
         self._records: list[Record] = []
         self._records_bytes = 0
-        self._syncing_records: tuple[Record, ...] = ()
-        self._queued_write_id = WriteId(0)
-        self._committed_write_id = WriteId(0)
-        self._reads: dict[Hashable, ReadLog] = {}
-        self._first_slot: Slot | None = None
-        self._configuration: ClusterConfiguration | None = None
+        self._syncing_records: tuple[Record, ...] = ()  # appended to the log, but not durable yet
+        self._queued_write_id = WriteId(0)  # the newest write that was passed to `append`
+        self._committed_write_id = WriteId(0)  # the newest write that was yielded in an `AppendLog` step
+        self._reads: dict[Hashable, ReadLog] = {}  # by reader
+        self._first_slot: Slot | None = None  # the target of a queued truncation
+        self._configuration: ClusterConfiguration | None = None  # a configuration that waits to be stored
         self.syncing_since = inf
 
     def append(self, write: LogWrite) -> None:
@@ -56,7 +59,7 @@ class LogQueue:
             self._records_bytes += _RECORD_OVERHEAD_BYTES + value_bytes
 
     def read(self, reader: Hashable, read: ReadLog) -> None:
-        """Queue a read of decided slots. A reader that asks again has given up on its earlier read."""
+        """Queue a read of decided slots. It replaces any queued read of the same `reader`, such as a peer's id."""
         self._reads[reader] = read
 
     def cancel_read(self, reader: Hashable) -> None:
@@ -64,14 +67,14 @@ class LogQueue:
         self._reads.pop(reader, None)
 
     def find_unlogged(self, new_slots: range) -> Unlogged:
-        """Return the log records to commit with `new_slots`: each slot's latest record, unless it is synced."""
+        """Return the latest unsynced record of each of `new_slots`, to be saved in the same commit as the state."""
         records = (*self._syncing_records, *self._records)
         latest = {record.slot: record for record in records if not isinstance(record, PromiseRecord)}
         encoded = [(slot, self._encode_record(record)) for slot, record in latest.items() if slot in new_slots]
         return Unlogged(min(latest, default=new_slots.stop), encoded)
 
     def truncate(self, first_slot: Slot) -> None:
-        """Queue the deletion of the slots below `first_slot`, which a durable state must contain."""
+        """Queue the deletion of the slots below `first_slot`. Their effects must already be durable in the state."""
         self._first_slot = first_slot
 
     def store_configuration(self, configuration: ClusterConfiguration) -> None:
@@ -85,7 +88,7 @@ class LogQueue:
 
     @property
     def has_steps(self) -> bool:
-        """Whether the log is free and there is work for it."""
+        """Whether work is queued and no sync is in progress."""
         return self.syncing_since == inf and (self._has_writes or bool(self._reads))
 
     @property
@@ -93,7 +96,7 @@ class LogQueue:
         return bool(self._records) or self._first_slot is not None or self._configuration is not None
 
     def take_steps(self, now: float) -> Iterator[Step]:
-        """Yield the queued work, and then a sync if it has written anything. Call this only if `has_steps`."""
+        """Yield the queued work, followed by a sync if the work includes a write. Call this only if `has_steps`."""
         needs_sync = self._has_writes
         if self._records:  # first, because the other steps may refer to these slots
             write = LogWrite(self._queued_write_id, tuple(self._records))

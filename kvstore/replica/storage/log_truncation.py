@@ -2,6 +2,9 @@
 
 A lagging follower catches up from the retained slots, or needs a snapshot if it is further behind. The log is truncated
 a segment of slots at a time, so that truncation costs only an occasional disk sync.
+
+A *segment* is a run of consecutive slots, and exists only in this module's accounting. `DiskScheduler` reports the
+applied slots, and has the log truncated to `LogRetention.first_slot`.
 """
 
 from collections import deque
@@ -14,11 +17,15 @@ _PINNED_FACTOR = 16  # the log may exceed its limits by this factor for a peer t
 
 
 class _Segment(NamedTuple):
+    """The slots from the end of the previous segment up to `end`, which is exclusive."""
+
     end: Slot
     size_bytes: int
 
 
 class _Pin(NamedTuple):
+    """A request to retain the log from `slot` on. See `LogRetention.pin`."""
+
     slot: Slot
     extra_bytes_max: int
 
@@ -36,15 +43,16 @@ class LogRetention:
         self._bytes_max = bytes_max
         self.first_slot = first_slot
 
-        slots = applied_end - first_slot
-        self._segments: deque[_Segment] = deque()
+        slot_count = applied_end - first_slot
+        self._segments: deque[_Segment] = deque()  # the full segments, oldest first
         for number in range(1, _SEGMENTS + 1):
-            end = Slot(first_slot + slots * number // _SEGMENTS)
+            end = Slot(first_slot + slot_count * number // _SEGMENTS)
             self._segments.append(_Segment(end, log_bytes // _SEGMENTS))
-        self._bytes = sum(segment.size_bytes for segment in self._segments)
+        self._bytes = sum(segment.size_bytes for segment in self._segments)  # the size of all retained slots
+        # The first slot and the size of the segment that is still being filled.
         self._segment_start = applied_end
         self._segment_bytes = 0
-        self._pins: dict[object, _Pin] = {}
+        self._pins: dict[object, _Pin] = {}  # by owner
 
     def on_applied(self, applied_end: Slot, *, size_bytes: int) -> None:
         """Account for newly applied slots below `applied_end`, whose values total `size_bytes`."""
@@ -65,7 +73,7 @@ class LogRetention:
     def pin(self, owner: object, slot: Slot, *, extra_bytes_max: int) -> None:
         """Retain the log from `slot` on for a peer that is fetching a snapshot ending there.
 
-        The pin gives way if the log would exceed its size limit by more than `extra_bytes_max`.
+        The pinned slots are truncated anyway if the log would exceed its size limit by more than `extra_bytes_max`.
         """
         allowed_bytes = min(extra_bytes_max, (_PINNED_FACTOR - 1) * self._bytes_max)
         self._pins[owner] = _Pin(slot, max(0, allowed_bytes))

@@ -1,9 +1,9 @@
-"""The last stage of the replica's loop, and the writes that a leader makes of its own accord to maintain the store.
+"""The maintenance stage of the replica's loop, and the maintenance commands that a leader proposes.
 
 The leader expires unused sessions and compacts history. It times both with its own clock and proposes them as log
 entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so that elections do not
-put the tasks off. Time without a leader does not count, because clients cannot retry during it. A starting node takes
-the age of the history from its stamps, so that restarts do not put off compaction either.
+postpone the tasks. Time without a leader does not count, because clients cannot retry during it. A starting node takes
+the age of the history from the revisions' stamps, so that restarts do not postpone compaction either.
 """
 
 from collections.abc import Callable, Iterator
@@ -32,7 +32,7 @@ from kvstore.state.store import WRITABLE_PHASES, Phase, StoreMaintainer
 
 
 class Maintainer:
-    """Proposes the cluster's maintenance, and turns the local work that `scheduler` finds due into steps.
+    """Proposes compactions and session expiries, and yields the steps for the disk work that `scheduler` plans.
 
     Args:
         submit: Queues a write.
@@ -67,17 +67,17 @@ class Maintainer:
         self._quota = quota
         self._time_ms = time_ms
         self.compactor = AutoCompactor(config.history, store, quota)
-        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
+        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)  # finds `applied_end` as of one TTL ago
 
-        self._has_recalled = False
+        self._has_recalled = False  # whether the compactor has read the ages of the existing revisions
         self._has_leader = False
         self._leadership_changed_at = 0.0
-        self._next_history_bytes = inf
+        self._next_history_bytes = inf  # the history size at which `propose_due` runs ahead of its timer
         self._replay_end = replay_end
-        self._is_replaying = store.applied_end < replay_end
+        self._is_replaying = store.applied_end < replay_end  # compaction and expiry wait for the replay
         self.propose_at = -inf
-        self._snapshot_source: AcceptorId | None = None
-        self._unpersisted: EffectiveConfiguration | None = None
+        self._snapshot_source: AcceptorId | None = None  # a peer whose snapshot the driver should fetch
+        self._unpersisted: EffectiveConfiguration | None = None  # the newest configuration, until it is durable
 
     def maintain(self, now: float) -> Iterator[Step]:
         """Fetch a snapshot, commit, checkpoint, truncate the log and delete compacted rows, each as it is due."""
@@ -106,7 +106,7 @@ class Maintainer:
             self._corruption_check.recheck(now)
 
     def _persist_configuration(self, newest: EffectiveConfiguration) -> None:
-        """Get the store to disk up to the slot at which a configuration takes effect, and then tell the leader.
+        """Have the state checkpointed once `newest` has taken effect, and then report its epoch to the leader.
 
         The leader holds back the next membership change until a quorum has done so.
         """
@@ -134,11 +134,13 @@ class Maintainer:
         return self._store.key_index.history_in_database.total_bytes >= self._next_history_bytes
 
     def _expire_sessions(self, now: float) -> None:
+        """As leader, propose to expire the sessions that have been unused for `session_ttl_s`."""
         slot = self._slot_sampler.poll(now, counter=self._store.applied_end)
         if slot is not None and self._paxos.is_leader and self._store.has_session_unused_since(slot):
             self._submit(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))
 
     def _compact(self, now: float) -> None:
+        """Poll the compactor and, as leader, propose the compaction that it chooses."""
         if not self._has_recalled:
             time_ms = self._time_ms()
             if time_ms is not None:
@@ -176,7 +178,10 @@ class Maintainer:
         self._unpersisted = newest
 
     def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
-        """Pause or resume the timers, and let a new leader act at once: an embedded store may be open for a moment."""
+        """Pause the timers while there is no leader, and resume them when there is a leader again.
+
+        A new leader proposes its maintenance at once, because an embedded store may be open for only a moment.
+        """
         paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
         self._has_leader = change.leader is not None
         self._leadership_changed_at = now

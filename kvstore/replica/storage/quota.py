@@ -1,10 +1,12 @@
-"""The leader's half of the storage quotas.
+"""Enforces the storage quotas on the leader, which limits how many bytes each batch may add.
 
 The database's quota counts the bytes of the rows that are kept, not SQLite's pages, whose fill depends on the order of
 past writes. Two kinds of rows do not count against the quota, until all rows together take twice the quota:
 
-- Compacted rows. Garbage collection can therefore yield to writes and wait for a backup.
-- History that yields to the quota. It can therefore stay until a write has really taken its place.
+- *Garbage*: rows that are compacted but not yet deleted. Garbage collection can therefore give way to writes, and pause
+  for a *transfer*, which is a backup or a snapshot that is being sent.
+- History that *yields* to the quota, which means that it is compacted early if writes need the room. Such history can
+  therefore stay until a write has really taken its place.
 
 The room between the quota and twice the quota is the *reserve*. The `Pressure` says how much of the reserve is taken,
 and so how urgent garbage collection is.
@@ -36,7 +38,7 @@ _AMPLE_ROOM_BYTES: Final = 256 << 20  # with this much room, batches carry no li
 # History may always take this share of a quota. Discarding so little would prevent an undo and free almost nothing.
 _HISTORY_SHARE_MIN: Final = 1 / 64
 _SLOWED_BYTES_PER_S: Final = 4 << 20  # about a tenth of the rate at which a small machine sends a snapshot
-# History must leave free this share of the room that the current keys leave under the index's quota.
+# The current keys leave some room under the index's quota. History must keep this share of that room free.
 _INDEX_RESERVE_SHARE: Final = 1 / 4
 
 
@@ -77,15 +79,16 @@ class Quota:
     """Limits the size of the database and the memory of the key index.
 
     Attributes:
-        history_bytes_min: The smallest budget that the history can get; infinite if it has none.
+        history_bytes_min: The history size that is always allowed, or inf if no quota limits the history.
     """
 
     def __init__(self, config: ReplicaConfig, store: StoreMaintainer) -> None:
         self._config = config
         self._store = store
-        self._database_bytes = config.quota_bytes or inf
-        self._index_bytes = config.index_quota_bytes or inf
+        self._database_bytes = config.quota_bytes or inf  # the database's quota
+        self._index_bytes = config.index_quota_bytes or inf  # the key index's quota
         share = _HISTORY_SHARE_MIN if config.history.yields_to_quota else inf
+        # The bytes of history that never yield to each quota.
         self._database_history_min = share * self._database_bytes
         self._index_history_min = share * self._index_bytes
         self.history_bytes_min = min(self._database_history_min, self._index_history_min)
@@ -96,9 +99,11 @@ class Quota:
         return self._store.live_bytes() + int(protected_history_bytes)
 
     def _index_room_bytes(self) -> float:
+        """Return the room left under the key index's quota, which is negative if the quota is exceeded."""
         return self._index_bytes - self._store.index_size_in_use_bytes()
 
     def _index_history_bytes(self) -> int:
+        """Return the memory that uncompacted history takes in the key index."""
         return self._store.key_index.history_in_index.kept_bytes(self._store.compacted_revision)
 
     def history_budgets(self) -> list[HistoryLimit]:
@@ -141,7 +146,7 @@ class Quota:
     def delay_after_s(self, batch: CommandBatch) -> float:
         """Return how long the next batch must wait after this one, so that writes do not outrun a transfer.
 
-        The delay does not depend on the transfer's speed, or a slow receiver could stop all writes (Isolation).
+        The delay does not depend on the transfer's speed, or a slow receiver could stop all writes.
         """
         if not self._store.is_garbage_collection_paused or self.pressure() < Pressure.SAVE_ROOM:
             return 0.0
@@ -182,10 +187,10 @@ class Quota:
 
         # Only an operator can end the alarm, so do not raise it while compaction or collection may still free room.
         if config.raises_quota_alarm and not (can_yield or store.has_garbage):
-            batch.quota_room.member_id = node_id_of(config.acceptor_id)
+            batch.quota_room.member_id = node_id_of(config.acceptor_id)  # a write that does not fit raises the alarm
 
     def _added_bytes(self, unapplied: Collection[CommandBatch]) -> int:
-        """Estimate what batches will add, leaving out the entries that will be denied (Permission first).
+        """Estimate what batches will add, leaving out the entries that will be denied for lack of permission.
 
         A node that has yet to learn of a revocation still forwards such entries.
         """
@@ -199,6 +204,7 @@ class Quota:
 
 
 def _without_denied(entries: Iterable[Entry], auth: Auth) -> Iterator[Entry]:
+    """Yield the entries that are not certain to be denied. The puts of a put batch are judged one by one."""
     for entry in entries:
         command = entry.WhichOneof("command")
         if command is None or auth.permits(entry.principal, getattr(entry, command)) is not False:
@@ -216,10 +222,10 @@ def _may_end_alarm(batch: CommandBatch) -> bool:
 
 
 def _reject_without_logging_values(batch: CommandBatch) -> None:
-    """Keep clients that retry during NOSPACE from filling the logs, which would leave no room for deletes.
+    """Give a batch no room and strip its values, so that retries during NOSPACE do not fill the logs.
 
-    The writes must still be applied, because a retry may have a cached response. A room of 0 makes sure that the others
-    are rejected even if the alarm ends first.
+    Full logs would leave no room for deletes. The writes must still go through the log, because a retry may have a
+    cached response. A room of 0 makes sure that all other stripped writes are rejected even if the alarm ends first.
     """
     batch.quota_room.SetInParent()
     for entry in batch.entries:

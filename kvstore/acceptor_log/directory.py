@@ -51,6 +51,7 @@ _OWN_PREFIXES = (
     "state.db",
     "state-",  # marker files that record whether state.db is corrupt or was closed cleanly
 )
+# Keeps new readers from opening state.db while it is being replaced. See `block_new_state_readers`.
 _STATE_SWAP_LOCK = threading.Lock()
 
 DATA_FILES = ("acceptor.db", "high-water", "state.db")
@@ -66,8 +67,8 @@ def translate_os_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        kind = DiskFull if error.errno == errno.ENOSPC else DirectoryUnusable
-        raise kind(path, reason=error.strerror or str(error)) from error
+        error_type = DiskFull if error.errno == errno.ENOSPC else DirectoryUnusable
+        raise error_type(path, reason=error.strerror or str(error)) from error
 
 
 class DataDirectory:
@@ -75,7 +76,7 @@ class DataDirectory:
 
     Raises:
         DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
-            Also if it has no store itself, but `kvstore-etcd` or etcd has kept one inside it.
+            Also if the data of `kvstore-etcd` or etcd is in a subdirectory instead of in `path` itself.
         PrereleaseData: If it is from a pre-release build.
     """
 
@@ -88,6 +89,7 @@ class DataDirectory:
         self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
         self.diverged_marker = path / "diverged"  # exists if the node is on another timeline than its cluster
         self._lock_file = path / "lock"
+        # The files that a running node keeps open. `find_missing` expects the lock file to come first.
         self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
         self._lock_fd: int | None = None
 
@@ -126,15 +128,17 @@ class DataDirectory:
                 _finish_replacement(database)
 
     def find_missing(self, *others: Path) -> Path | None:
-        """Return a file of the open log, or one of `others`, that is no longer in place. The directory must be locked.
+        """Return the path of a file that has been deleted or moved, or None. The directory must be locked.
 
-        Writes to a deleted file succeed, so nothing else would tell the node that they are lost.
+        This checks the lock file, the log's database and WAL, and `others`. Writes to a deleted file succeed, so
+        nothing else would tell the node that its writes are lost.
         """
         try:
-            lock, *_ = map(os.stat, self._open_files + others)
+            lock_status, *_ = map(os.stat, self._open_files + others)
         except OSError as error:  # a failing disk is reported by the writes themselves
             return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
-        return None if os.path.samestat(lock, self._lock_identity) else self._lock_file
+        # The path may now name a different file than the one that this process has locked.
+        return None if os.path.samestat(lock_status, self._lock_identity) else self._lock_file
 
     def _make_files_private(self) -> None:
         """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""
@@ -175,7 +179,7 @@ def holds_store(directory: Path) -> bool:
 def _refuse_data_in_subdirectory(path: Path) -> None:
     """Raise `DirectoryUnusable` if the data is in a subdirectory of `path`.
 
-    A node would otherwise found an empty cluster beside that data (One cluster).
+    A node would otherwise found a second, empty cluster beside that data, breaking the invariant *One cluster*.
     """
     if holds_store(path):
         return
@@ -206,7 +210,7 @@ def sync_directory(path: Path) -> None:
 
 
 def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T:
-    """Replace `database` by the closed database `new`, atomically and durably, whoever is reading it.
+    """Replace `database` by the closed database `new`, atomically and durably, even while it has readers.
 
     Readers keep the old file and its WAL. SQLite notices that their file has moved, so closing never checkpoints or
     deletes the new WAL. A connection whose first read comes after the swap does open the new WAL, and an explicit
@@ -219,8 +223,8 @@ def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T
         connection.execute("PRAGMA journal_mode = WAL")
     with new.open("rb") as file:
         platform.fsync(file.fileno())
-    # The new WAL index (-shm) is moved into place while it is in use. If its name were free for a moment, a reader
-    # that had just opened the old WAL could build the index from that.
+    # Keep a connection open, so that the new WAL index (-shm) is in use while it is moved into place. If the index were
+    # missing for a moment, a reader that had just opened the old WAL could rebuild the index from the old WAL.
     with closing(sqlite3.connect(new)) as connection:
         connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         new.rename(pending_replacement(database))  # after a crash, `DataDirectory.lock` continues from here
@@ -237,6 +241,7 @@ def pending_replacement(database: Path) -> Path:
 
 
 def _finish_replacement(database: Path) -> None:
+    """Complete a `replace_database` that a crash interrupted, if there is one."""
     if pending_replacement(database).exists():
         for suffix in ("-wal", "-shm"):
             Path(f"{database}{suffix}").unlink(missing_ok=True)
@@ -244,6 +249,7 @@ def _finish_replacement(database: Path) -> None:
 
 
 def _move_into_place(database: Path) -> None:
+    """Durably rename the pending replacement to `database`."""
     sync_directory(database.parent)  # the old WAL must be gone first, or SQLite would apply it to the new file
     pending_replacement(database).rename(database)
     sync_directory(database.parent)

@@ -94,7 +94,7 @@ class PragmaRejected(StorageError):
 
 
 class CorruptLog(StorageError):
-    """The log cannot be trusted. `problem` says what is wrong with it, and leaves out what that means for the node."""
+    """The log cannot be trusted. `problem` describes the damage, without the warning that the node must not vote."""
 
     is_corruption = True
 

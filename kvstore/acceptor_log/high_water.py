@@ -2,15 +2,15 @@
 
 The log is stored in SQLite, which silently discards the tail of its WAL after a flipped bit, and silently opens a
 database whose WAL is missing. A mark that states where the log ends is therefore written here after every sync of
-the log, before any message that depends on that sync is sent. A database behind this mark has lost data; one ahead of
-it is normal.
+the log, before any message that depends on that sync is sent. A database that ends before this mark has lost data. A
+database that ends after the mark is normal.
 
 Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,
 so that several commits share one flush. Losing the latest marks in a power failure only makes the check less strict.
 
-The file has three checksummed blocks, and the intact one with the highest write number is current. Two would not be
-enough, because writes continue during a sync: one block is durable and left alone, one is being synced, and one takes
-new writes. A torn write can never affect the durable block.
+The file has three checksummed blocks. Each write has a number, and the intact block with the highest number is current.
+Two blocks would not be enough, because writes continue during a sync: one block is durable and left alone, one is being
+synced, and one takes new writes. A torn write can never affect the durable block.
 """
 
 import errno
@@ -36,6 +36,8 @@ BLOCK_BYTES = 4096
 CLUSTER_ID_BYTES_MAX = 32
 
 _SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for acquiring the GIL and for the sync itself
+
+# A block holds a prefix, a body and a checksum of both.
 _MAGIC = b"KVHIGHWM"
 _VERSION = 1
 _PREFIX = struct.Struct("<8sI")  # magic, version
@@ -76,13 +78,13 @@ class HighWaterFile:
 
         blocks = _decode_blocks(path.read_bytes())
         writes = [(write_number, block) for block, (write_number, _) in blocks.items()]
-        self._write_number, newest = max(writes, default=(0, 0))
-        self._active_block = newest  # block that takes writes
-        self._durable_block = newest  # block known to be durable; differs from _active_block after write_durably
-        self._dirty = False
-        self._last: HighWaterMark | None = None
+        self._write_number, newest_block = max(writes, default=(0, 0))
+        self._active_block = newest_block  # block that takes writes
+        self._durable_block = newest_block  # block known to be durable; differs from _active_block after write_durably
+        self._dirty = False  # whether a mark has been written since the last sync began
+        self._last: HighWaterMark | None = None  # the mark that was written last
         self.durable_sequence = 0
-        self._failure: OSError | None = None
+        self._failure: OSError | None = None  # once this is set, every `write` fails
 
         self._lock = threading.Lock()
         self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True asks the thread for a sync, and False ends it
@@ -142,15 +144,15 @@ class HighWaterFile:
         with self._lock:
             if not self._dirty:
                 return
-            target = self._active_block
-            last = self._last
-            self._active_block = _spare_block(target, self._durable_block)
+            syncing_block = self._active_block
+            last_mark = self._last
+            self._active_block = _spare_block(syncing_block, self._durable_block)
             self._dirty = False
         self._fdatasync(self._fd)
-        assert last is not None, "dirty before the first write"
+        assert last_mark is not None, "dirty before the first write"
         with self._lock:
-            self._durable_block = target
-            self.durable_sequence = last.sequence
+            self._durable_block = syncing_block
+            self.durable_sequence = last_mark.sequence
 
     def close(self) -> None:
         """Close the file, first making the latest mark durable in all blocks unless an I/O error occurred."""
@@ -180,6 +182,7 @@ class HighWaterFile:
         self._last = mark
 
     def _sync_forever(self) -> None:
+        """Run the sync thread. Each sync is delayed briefly, so that it also covers the marks that follow."""
         while self._wakeups.get():
             with suppress(Empty):
                 if not self._wakeups.get(timeout=_SYNC_DELAY_S):
@@ -191,6 +194,7 @@ class HighWaterFile:
                 return
 
     def _record_failure(self, error: OSError) -> LogWriteFailed:
+        """Make all later calls of `write` fail, and return the exception for the caller to raise."""
         self._failure = error
         return LogWriteFailed(self._path, reason=error.strerror or str(error))
 
@@ -209,7 +213,7 @@ def read_mark(path: Path) -> HighWaterMark | None:
             return None
     marks = _decode_blocks(content)
     if marks:
-        _, latest = max(marks.values(), key=lambda found: found[0])  # by write number
+        _, latest = max(marks.values(), key=lambda numbered_mark: numbered_mark[0])  # by write number
         return latest
     if len(content) >= _PREFIX.size:
         magic, version = _PREFIX.unpack_from(content)
@@ -231,6 +235,7 @@ def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
 
 
 def _spare_block(active: int, durable: int) -> int:
+    """Return the number of the block that is neither `active` nor `durable`."""
     assert active != durable, f"block {active} is both the active and the durable block"
     return BLOCKS - active - durable  # The block numbers 0, 1 and 2 add up to 3.
 
@@ -258,6 +263,7 @@ def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
 
 
 def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
+    """Return a block's write number and mark, or None if the block is damaged or has another version."""
     content = data[:-_CHECKSUM_BYTES]
     checksum = data[-_CHECKSUM_BYTES:]
     if len(data) != _MARK_BYTES or not content.startswith(_ENCODED_PREFIX):

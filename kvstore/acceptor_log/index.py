@@ -23,7 +23,7 @@ class SlotIndex:
     """Maps each slot to the sequence number of its latest record, using eight bytes per slot.
 
     Slot numbers are consecutive, except that installing a snapshot skips many. The map is therefore an array split into
-    fixed-size blocks, of which only those in use are allocated.
+    fixed-size blocks, and a block is allocated only when one of its slots has a record.
     """
 
     def __init__(self, first_slot: Slot = Slot(0)) -> None:
@@ -66,10 +66,10 @@ class SlotIndex:
     def items(self, *, from_slot: int) -> Iterator[tuple[Slot, int]]:
         """Yield (slot, sequence) for each recorded slot ≥ `from_slot`, in slot order."""
         for block_number in sorted(n for n in self._blocks if n >= from_slot // _BLOCK_SLOTS):
-            first = block_number * _BLOCK_SLOTS
+            block_start = block_number * _BLOCK_SLOTS
             for offset, sequence in enumerate(self._blocks[block_number]):
-                if sequence and first + offset >= from_slot:
-                    yield Slot(first + offset), sequence
+                if sequence and block_start + offset >= from_slot:
+                    yield Slot(block_start + offset), sequence
 
 
 class LogIndex:

@@ -6,7 +6,7 @@ reported as decided, so storing it is not a vote.
 
 A *commit* is one atomic write to the operating system's cache, which survives the end of the process. A *sync* makes
 all earlier commits survive a power loss. The methods that write do both, unless they are called with `sync=False`. The
-caller then runs `sync`, which is the only method that waits for the disk, on a thread of its choice.
+caller must then run `sync`, on a thread of its choice, followed by `on_synced`.
 """
 
 from abc import ABC, abstractmethod
@@ -31,9 +31,9 @@ class AcceptorLog(ABC):
     """One node's open, verified acceptor log."""
 
     def __init__(self, meta: LogMetadata, index: LogIndex) -> None:
-        self._meta = meta  # as it is stored
+        self._meta = meta  # the metadata of the last commit
         self._index = index
-        self._peer_log_sequences = dict(meta.peer_log_sequences)
+        self._peer_log_sequences = dict(meta.peer_log_sequences)  # may be newer than the copy in `_meta`
         self._commits = 0
         self._synced_sequence = index.sequence  # opening syncs what an earlier process has left in the cache
         self._closed = False
@@ -88,7 +88,7 @@ class AcceptorLog(ABC):
     def sync(self) -> None:
         """Make all commits durable, or raise `LogWriteFailed`. Any thread may call this.
 
-        Until the log's own thread has called `on_synced`, it must neither write nor read records.
+        The thread that uses the log must neither write nor read records until it has called `on_synced`.
         """
 
     def on_synced(self) -> None:
@@ -170,7 +170,10 @@ class AcceptorLog(ABC):
             self._peer_log_sequences[peer] = log_sequence
 
     def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return the highest sequence number that `peer` has reported, or 0. A peer that reports less has lost data."""
+        """Return the highest sequence number that `peer` has reported for its own log, or 0.
+
+        A peer that later reports a lower number has lost data.
+        """
         return self._peer_log_sequences.get(peer, 0)
 
     @abstractmethod
@@ -182,6 +185,7 @@ class AcceptorLog(ABC):
         """Close the log. Idempotent."""
 
     def _read_verified(self, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
+        """Return the record `sequence`, which belongs to `slot`, and its encoded value. May raise `CorruptLog`."""
         row = self._read(sequence)
         if row is None:
             raise MissingRecord(sequence, found=None)
@@ -200,7 +204,10 @@ class AcceptorLog(ABC):
 
     @abstractmethod
     def _commit_truncation(self, first_slot: Slot) -> None:
-        """Delete the records that no slot from `first_slot` on needs, store their summary, and update the index."""
+        """Delete the records that the slots ≥ `first_slot` do not need.
+
+        Also store the `TruncatedPrefix` that summarizes the deleted records, and update the index.
+        """
 
     @abstractmethod
     def _commit_cluster_info(self, meta: LogMetadata) -> None:
@@ -208,7 +215,10 @@ class AcceptorLog(ABC):
 
     @abstractmethod
     def _write_high_water_mark(self) -> None:
-        """Record where the log ends. A mark that was ahead of the disk would make a power loss look like corruption."""
+        """Record where the log ends.
+
+        Call this only after a sync. If the mark covered unsynced records, a power loss would look like corruption.
+        """
 
     @property
     def _has_unstored_peer_sequences(self) -> bool:

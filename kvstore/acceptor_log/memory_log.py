@@ -46,7 +46,7 @@ class MemoryHighWater:
 
 
 class UnsyncedCommit(NamedTuple):
-    """What a commit has changed, so that a power loss can undo it."""
+    """The changes of a commit that has not been synced, kept so that a simulated power loss can undo them."""
 
     previous_meta: LogMetadata
     added: list[LogRow]
@@ -64,7 +64,10 @@ class MemoryDisk:
     unsynced: list[UnsyncedCommit] = field(default_factory=list)
 
     def lose_power(self, *, surviving_commits: int) -> None:
-        """Undo the commits since the last sync, except for the first few: SQLite's WAL keeps only a prefix."""
+        """Keep the first `surviving_commits` of the commits since the last sync, and undo the rest.
+
+        This models SQLite, which recovers only a prefix of its WAL.
+        """
         while len(self.unsynced) > surviving_commits:
             self.meta, added, deleted = self.unsynced.pop()
             for row in added:
@@ -126,13 +129,13 @@ class MemoryAcceptorLog(AcceptorLog):
         self._end_commit()
 
     def _commit_truncation(self, first_slot: Slot) -> None:
-        before = self._index.truncated_prefix
+        old_prefix = self._index.truncated_prefix
         end = self._index.last_deletable_sequence(
             first_slot=first_slot, durable_mark_sequence=self._disk.high_water.durable_sequence
         )
         commit = self._begin_commit()
-        chain_hash = self._disk.records[end].chain_hash if end > before.sequence else before.chain_hash
-        for sequence in range(before.sequence + 1, end + 1):
+        chain_hash = self._disk.records[end].chain_hash if end > old_prefix.sequence else old_prefix.chain_hash
+        for sequence in range(old_prefix.sequence + 1, end + 1):
             commit.deleted.append(self._disk.records.pop(sequence))
 
         truncated_prefix = self._index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot)
@@ -146,7 +149,7 @@ class MemoryAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Close the log after storing how far each peer's log has reached, which reveals if a peer later loses data."""
+        """Store the sequence numbers that the peers have reported, sync, and close the log. Idempotent."""
         if not self._closed:
             self._closed = True
             self._store_peer_sequences()
@@ -161,6 +164,7 @@ class MemoryAcceptorLog(AcceptorLog):
         self._end_commit()
 
     def _begin_commit(self) -> UnsyncedCommit:
+        """Start a commit, and return the undo record in which the caller lists its rows. May raise `DiskFull`."""
         assert not self._closed, "the log is closed"
         assert self._disk.meta is self._meta, f"incarnation {self.identity.incarnation} wrote after a restart"
         if self._disk.full:

@@ -16,6 +16,7 @@ from kvstore.acceptor_log.records import TruncatedPrefix, configuration_from_jso
 from kvstore.acceptor_log.types import ClusterInfo, Identity, ReplacedLog
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 
+# The names of the rows in the `meta` table.
 _IDENTITY = "identity"
 _TRUNCATED_PREFIX = "truncated_prefix"
 _CLUSTER_INFO = "cluster_info"
@@ -29,13 +30,11 @@ class LogMetadata:
 
     Attributes:
         identity: Its `incarnation` is 0 until initialization finishes.
-        truncated_prefix: A summary of the records that truncation has deleted. `sequence` is the number of the last
-            one, and `chain_hash` is the running hash of all records up to it. `promised` preserves the promised
-            ballot, and `first_slot` is the oldest slot that the log still covers.
+        truncated_prefix: A summary of the records that truncation has deleted.
         cluster_info: The cluster's settings and members, or None until the node belongs to a cluster.
         peer_log_sequences: The highest record number that each peer has reported for its own log. A peer that later
             reports a lower one has lost data.
-        replaced_log: What is known of the corrupt log that this one replaces, if any.
+        replaced_log: The ids and peer addresses saved from the corrupt log that this log replaces, if any.
     """
 
     identity: Identity
@@ -122,7 +121,7 @@ def write_peer_log_sequences(connection: sqlite3.Connection, sequences: Mapping[
 
 
 def write_replaced_log(connection: sqlite3.Connection, replaced_log: ReplacedLog) -> None:
-    """Store what is known about the corrupt log that this one replaces."""
+    """Store the ids and peer addresses saved from the corrupt log that this log replaces."""
     fields = {
         "storage_ids": [storage_id.hex() for storage_id in replaced_log.storage_ids],
         "cluster_id": replaced_log.cluster_id.hex(),
@@ -167,6 +166,7 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
 
 
 def _write(connection: sqlite3.Connection, name: str, fields: dict[str, Any]) -> None:
+    """Insert or replace the row `name`, with `fields` as its JSON value."""
     value = json.dumps(fields, separators=(",", ":"))
     connection.execute(
         "INSERT OR REPLACE INTO meta (name, value, checksum) VALUES (?, ?, ?)", (name, value, _checksum(name, value))

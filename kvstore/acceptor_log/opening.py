@@ -2,6 +2,9 @@
 
 A node that cannot verify its log must not vote: it may have forgotten votes. A reset gives the node an empty log with a
 new storage id. The node then rejoins as a new acceptor (`kvstore.peers.bootstrap.join`).
+
+Throughout this module, `mark` is the content of the high-water file, and `meta` is the metadata in the log's database.
+Either is None if it could not be found. Verification compares the two.
 """
 
 import secrets
@@ -54,6 +57,7 @@ def load_or_create(
     if is_new and mark is None:
         _create_database(connection, LogMetadata.of_new_log(node_id, storage_id=_new_storage_id()))
         sync_directory(data.path)
+    # An empty database beside an existing mark means that the real database was lost.
     meta = None if is_new and mark is not None else read_meta(connection)
     return verify_files_present(meta, mark, mark_name_in_errors=data.high_water)
 
@@ -69,6 +73,7 @@ def _create_database(connection: sqlite3.Connection, meta: LogMetadata) -> None:
 
 
 def _new_storage_id() -> bytes:
+    """Return a new storage id: the current time in milliseconds, followed by random bytes."""
     now_ms = time.time_ns() // 1_000_000
     return now_ms.to_bytes(STORAGE_ID_TIME_BYTES, "big") + secrets.token_bytes(STORAGE_ID_BYTES - STORAGE_ID_TIME_BYTES)
 
@@ -99,6 +104,7 @@ def check_files_belong_to_same_log(directory: Path, mark: HighWaterMark | None, 
 
 
 def _owner(source: Identity | HighWaterMark) -> str:
+    """Describe the node and storage id of `source`. The result serves both for comparisons and in errors."""
     return f"node {source.node_id} (storage id {source.storage_id.hex()})"
 
 
@@ -140,7 +146,7 @@ def verify_identity_against_mark(stored: Identity, mark: HighWaterMark) -> None:
 
 
 def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mark: HighWaterMark) -> LogIndex:
-    """Verify every row after `truncated_prefix`.
+    """Verify every row after `truncated_prefix`, and return the index of the log.
 
     Rows beyond `mark` are normal, because the mark is written after the commit.
 
@@ -188,8 +194,8 @@ def read_rows(
     connection: sqlite3.Connection, *, truncated_prefix: TruncatedPrefix, path: Path
 ) -> Generator[LogRow, None, None]:
     """Yield the unverified rows in order. Raise `UnreadableLog` if SQLite's own integrity check fails."""
-    # Reads notice neither a corrupt freelist, which destroys records on the next write, nor a corrupt index, which
-    # fails every write of the metadata.
+    # Reading the rows would miss two kinds of corruption. A corrupt freelist destroys records on the next write, and a
+    # corrupt index makes every write of the metadata fail.
     page_error = find_page_error(connection, with_indexes=True)
     if page_error is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
@@ -213,6 +219,7 @@ def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
     data.lock()
     try:
         with translate_errors(data.acceptor_db):
+            # If the file exists, an earlier reset was interrupted and only needs to be finished.
             if not (data.path / _RESET_FILE).exists():
                 mark = _try_read_mark(data.high_water)
                 old_meta = try_read_meta(data.acceptor_db)
@@ -243,7 +250,9 @@ def is_log_unused(directory: Path) -> bool:
 
 
 def reassign_unused_log(directory: Path, *, node_id: NodeId) -> None:
-    """Replace an unused log of another node id, which a first start with wrong flags leaves behind.
+    """Create a new log for `node_id` if the directory holds an unused log with another node id.
+
+    A first start with the wrong flags leaves such a log behind.
 
     Raises:
         StorageError: If the directory is in use or cannot be written.
@@ -254,11 +263,11 @@ def reassign_unused_log(directory: Path, *, node_id: NodeId) -> None:
     data.lock()
     try:
         with translate_errors(data.acceptor_db):
-            if is_log_unused(directory):  # its node may have run until the lock was taken
+            if is_log_unused(directory):  # check again: a node may have used the log before the lock was taken
                 _prepare_reset(data, LogMetadata.of_new_log(node_id, storage_id=_new_storage_id()))
                 _finish_reset(data)
-                for old in data.path.glob(f"{data.acceptor_db.name}.damaged*"):
-                    old.unlink()
+                for old_file in data.path.glob(f"{data.acceptor_db.name}.damaged*"):
+                    old_file.unlink()
     finally:
         data.unlock()
 
@@ -315,10 +324,10 @@ def _finish_reset(data: DataDirectory) -> None:
     """Move the new database into place. Opening it creates its high-water file, as for any new log."""
     data.high_water.unlink(missing_ok=True)
     for suffix in ("-wal", ""):
-        old = data.acceptor_db.with_name(data.acceptor_db.name + suffix)
-        if old.exists():
-            old.rename(data.acceptor_db.with_name(f"{data.acceptor_db.name}.damaged{suffix}"))
-    # A reader of the old database keeps its WAL index valid, and SQLite would use that for the new WAL.
+        old_file = data.acceptor_db.with_name(data.acceptor_db.name + suffix)
+        if old_file.exists():
+            old_file.rename(data.acceptor_db.with_name(f"{data.acceptor_db.name}.damaged{suffix}"))
+    # A reader of the old database keeps the old WAL index valid, and SQLite would use that index for the new WAL.
     (data.path / "acceptor.db-shm").unlink(missing_ok=True)
     sync_directory(data.path)
     (data.path / _RESET_FILE).rename(data.acceptor_db)

@@ -3,10 +3,11 @@
 Each row has a CRC-32 over its content and sequence number, which detects corrupt and misplaced rows. The CRC guards
 against faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
-A checksum cannot detect missing rows, so each row also has a chain hash keyed by the previous row's. Two logs with the
-same hash in a row are equal up to that row. The last hash is also kept in a separate file. Comparing the log with
-that file reveals whether the log has lost its last rows, or was replaced by an older copy or by another node's log. The
-chain hash covers a row's checksum instead of its value, so each value is read only once.
+A checksum cannot detect missing rows, so each row also has a *chain hash*: a hash of the row, keyed with the previous
+row's chain hash. If two logs have the same chain hash in some row, they are equal up to that row. The last chain hash
+is also kept in the high-water file. Comparing the log with that file reveals whether the log has lost its last rows, or
+was replaced by an older copy or by another node's log. The chain hash covers a row's checksum instead of its value, so
+each value is read only once.
 """
 
 import hashlib
@@ -26,11 +27,13 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, 
 PROMISE = 1
 ACCEPT = 2
 LEARN = 3
+
 CHAIN_HASH_BYTES = 16
 
 _CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, acceptor id, value length or -1
 _CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, acceptor id, checksum
 
+# An encoded value starts with two bytes: the format version, and one of these three kinds of value.
 _VERSION = 1
 _NOOP = 0
 _PAYLOAD = 1
@@ -80,7 +83,7 @@ def configuration_to_json(configuration: ClusterConfiguration) -> dict[str, Any]
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(member): address for member, address in configuration.addresses.items()},
-        "read_lease_ms": 0,  # means nothing, but the state hash covers it
+        "read_lease_ms": 0,  # unused, but removing the field would change the state hash
         # The unique id of each member's log.
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
@@ -131,6 +134,7 @@ class LogRow(NamedTuple):
 
 
 def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
+    """Return the kind, slot, ballot and encoded value of `record`. A promise has neither a slot nor a value."""
     match record:
         case AcceptRecord():  # the usual record; capturing its fields in the pattern is slower
             return ACCEPT, record.slot, record.ballot, encode_value(record.value)
@@ -167,7 +171,14 @@ def verify_checksum(row: LogRow) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TruncatedPrefix:
-    """The start of the hash chain, and a summary of the truncated records up to and including `sequence`."""
+    """A summary of the records that truncation has deleted from the start of a log.
+
+    Attributes:
+        sequence: The number of the last deleted record, or 0 if no record has been deleted.
+        chain_hash: The hash from which the chain of the remaining records continues.
+        promised: The promised ballot at the time of the truncation, which may have deleted the promise's record.
+        first_slot: The oldest slot that the log still covers.
+    """
 
     sequence: int
     chain_hash: bytes

@@ -23,28 +23,31 @@ from kvstore.system import platform
 from kvstore.system.sqlite import APPLICATION_ID, is_busy, is_disk_full
 
 FORMAT_VERSION = 3
-# Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
+# Page size of a new log. Large appends take a third less CPU time than with 4 KiB pages. Small appends are unaffected.
 PAGE_BYTES = 16384
-# WAL size that triggers a checkpoint. Each checkpoint costs three syncs, but a larger one delays appends for longer.
+# WAL size that triggers a checkpoint. Each checkpoint costs three syncs, but a larger WAL delays appends for longer.
 CHECKPOINT_BYTES = 4 << 20
-# A reader keeps the WAL from being reused. Once it has grown by this much, the log moves to a new file.
+# A reader keeps the WAL from being reused. Once the WAL has grown by this much, the log moves to a new file.
 BLOCKED_WAL_BYTES_MAX = 32 << 20
 # SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
 SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
 # A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-_RESERVED_FREE_PAGES_MIN = 512
+
+_RESERVED_FREE_PAGES_MIN = 512  # this many free pages may always stay in the file, for later appends
 _VACUUM_PAGES_MAX = 256  # the most free pages that one truncation of the log returns to the file system
 _WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow the file to about CHECKPOINT_BYTES
 _CHECKPOINT_LOCK_OFFSET = 121  # in the -shm file; see https://sqlite.org/walformat.html
+
+# How long to wait for another program's lock on the database.
 _OPEN_TIMEOUT_S = 10.0  # while the node is down, a reader locks the database to recover or checkpoint its WAL
 _WRITE_TIMEOUT_MS = 100  # a reader can hold the write lock for an instant
 
-# The views are for people. The server does not read them.
+# The views `promises` and `accepts` are for people who inspect the database. The server does not read them.
 _BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
-# A promise covers all slots. `next_slot` shows where the log ended when it was made. Truncation keeps only the highest
-# promise of the deleted records.
+# A promise covers all slots, so the view shows `next_slot` instead: where the log ended when the promise was made. The
+# first SELECT of the union adds the highest promise of the truncated records, which the `meta` table keeps.
 _PROMISES: Final = f"""
     SELECT next_slot, {_BALLOT}, kind, sequence FROM (
         SELECT json_extract(value, '$.first_slot') AS next_slot, json_extract(value, '$.promised[0]') AS round,
@@ -101,17 +104,19 @@ def defer_syncs(connection: sqlite3.Connection) -> None:
 
 
 class CheckpointLock:
-    """Keeps other programs from checkpointing `database`. Open and close the connection before this lock.
+    """Keeps other programs from checkpointing `database`, without blocking their reads.
 
-    A connection that was opened before `replace_database` and first used after it pairs the old file with the new WAL.
-    Its checkpoint would move commits into the old file. Readers do not need this lock.
+    A connection that was opened before `replace_database` and first used afterwards pairs the old file with the new
+    WAL. A checkpoint on that connection would move commits into the old file.
+
+    Create this lock after opening the node's connection, and close the lock after closing that connection.
     """
 
     def __init__(self, database: Path) -> None:
         self._fd = os.open(f"{database}-shm", os.O_RDWR)
 
     def take(self) -> None:
-        """Take the lock unless a checkpoint is running. Each checkpoint of this process releases it."""
+        """Take the lock unless a checkpoint is running. Call this again after each checkpoint, which drops the lock."""
         with suppress(BlockingIOError, PermissionError):
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _CHECKPOINT_LOCK_OFFSET)
 
@@ -166,9 +171,9 @@ def preallocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
 
 def count_pages_to_release(connection: sqlite3.Connection) -> int:
     """Return how many free pages to release now. Up to half of the file stays free, since appends will reuse it."""
-    (free,) = connection.execute("PRAGMA freelist_count").fetchone()
-    (total,) = connection.execute("PRAGMA page_count").fetchone()
-    excess: int = free - max(total - free, _RESERVED_FREE_PAGES_MIN)
+    (free_pages,) = connection.execute("PRAGMA freelist_count").fetchone()
+    (total_pages,) = connection.execute("PRAGMA page_count").fetchone()
+    excess: int = free_pages - max(total_pages - free_pages, _RESERVED_FREE_PAGES_MIN)
     return max(0, min(excess, _VACUUM_PAGES_MAX))
 
 
@@ -224,10 +229,11 @@ def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
 
 
 def close_if_unread(connection: sqlite3.Connection) -> bool:
-    """Close the connection to a replaced database, unless another one has it open. Return whether it is closed.
+    """Close the connection to a replaced database, unless the old file still has a reader. Return whether it closed.
 
-    A closing reader first checks that its file has not moved, then tries to lock it exclusively, and if that succeeds
-    deletes the WAL by name. If the replacement falls between those steps, only this connection's lock stops the reader.
+    When a reader closes, SQLite first checks that the reader's file has not moved. SQLite then tries to lock the file
+    exclusively, and on success deletes the WAL by name. If the replacement falls between those steps, only this
+    connection's lock keeps the reader from deleting the new WAL.
     """
     try:
         connection.executescript("PRAGMA busy_timeout = 0; PRAGMA locking_mode = EXCLUSIVE; BEGIN IMMEDIATE")

@@ -1,11 +1,12 @@
-"""Disk space: when a node counts as low on it, when it gives up its reserve, and when it can start.
+"""Tracks a node's free disk space, and decides how the node reacts to a shortage.
 
 A node goes through up to three stages as its disk fills:
 
-1. Below the configured minimum it is *low* on space. It reports that as an impairment, and keeps replicating.
-2. When the disk is full, it deletes a preallocated *reserve* file. If the cluster needs this node, that is the room in
-   which it applies deletes and compaction.
-3. When a write fails nevertheless, it closes its databases as a crash would, and waits for room to recover in.
+1. Below `--disk-free-min-mib`, the node is *low* on space. It reports an impairment, and keeps replicating.
+2. When the disk is full, the node deletes a preallocated *reserve* file. If the cluster needs this node, the freed
+   space lets it apply deletes and compaction.
+3. When a write fails nevertheless, the node closes its databases as a crash would. It opens them again once there is
+   enough space for recovery.
 """
 
 import logging
@@ -21,12 +22,13 @@ logger = logging.getLogger(__name__)
 _MIB: Final = 1 << 20
 _RESERVE_BYTES_MIN: Final = 4 * _MIB
 _RESERVE_BYTES_MAX: Final = 16 * _MIB  # enough to checkpoint the WALs of both databases
-_FULL_BYTES: Final = _MIB
-_START_BYTES: Final = 2 * _MIB
+_FULL_BYTES: Final = _MIB  # with less free space, the disk counts as full
+_START_BYTES: Final = 2 * _MIB  # the least free space with which a node opens its databases
 _INODES_MIN: Final = 16  # a first start creates about a dozen files
 _HYSTERESIS: Final = 1.125  # a node is no longer low at this multiple of the minimum
-_RETRY_S_MAX: Final = 60.0
+_RETRY_S_MAX: Final = 60.0  # the longest pause before the node starts again after a failed write
 
+# The recommended size of a volume is a multiple of the database quota, plus a fixed amount.
 _VOLUME_QUOTAS: Final = 4
 _VOLUME_EXTRA_MIB: Final = 256
 VOLUME_ADVICE: Final = f"{_VOLUME_QUOTAS} times the quota plus {_VOLUME_EXTRA_MIB} MiB"
@@ -39,10 +41,10 @@ def advised_volume_bytes(quota_bytes: int) -> int:
 
 
 class Usage(NamedTuple):
-    """What a volume has left. `reserve_bytes` is the size of the reserve file, which `free_bytes` does not include."""
+    """A volume's free space. `reserve_bytes` is the size of the reserve file, which `free_bytes` does not include."""
 
     free_bytes: int
-    free_inodes: float
+    free_inodes: float  # inf if the file system has no limit
     reserve_bytes: int
 
 
@@ -64,7 +66,7 @@ class DirectoryVolume:
         self._reserve = directory / "reserve"
 
     def usage(self) -> Usage:
-        """Measure what an unprivileged process may use."""
+        """Measure the space and the inodes that are available to an unprivileged process."""
         nearest_existing = next(filter(os.path.exists, self._directory_and_parents))
         status = os.statvfs(nearest_existing)
         try:
@@ -90,16 +92,23 @@ class DirectoryVolume:
 
 
 class DiskSpace:
-    """Decides what a node does about the space on `volume`. One object serves all starts of a process."""
+    """Decides how a node reacts to the free space on `volume`.
+
+    A process keeps the same object when it reopens its databases, so that the pause after failed writes can grow.
+    """
 
     def __init__(self, volume: Volume, *, free_min_bytes: int) -> None:
         self._volume = volume
         self._free_min_bytes = free_min_bytes
         self._reserve_bytes = min(max(free_min_bytes // 2, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
+
+        # The findings of the last `check`.
         self._is_low = False
         self._was_full = False
-        self._failed_at = -inf
-        self._retry_s = 0.0
+
+        # The conditions for starting again, which `on_write_failed` sets.
+        self._failed_at = -inf  # the time of the last failed write; -inf if no write has failed
+        self._retry_s = 0.0  # the pause after that failure
         self._start_bytes = _START_BYTES  # the free space that allows a start at once
         self._retry_bytes: float = inf  # the free space that allows a start `_retry_s` after a failure
 
@@ -121,7 +130,8 @@ class DiskSpace:
         self._is_low = available_bytes < needed_bytes
 
         is_full = usage.free_bytes < _FULL_BYTES
-        if is_full and self._was_full:  # at first, the program that fills the disk might take the reserve too
+        # Wait for a second check. If another program is still filling the disk, it would take the freed space too.
+        if is_full and self._was_full:
             self.release_reserve()
         self._was_full = is_full
 
@@ -150,8 +160,8 @@ class DiskSpace:
         """Record that the node has closed its databases because a write found the disk full.
 
         Closing frees some space, and recovery repeats the write, so starting again on the same free space could loop.
-        The node therefore waits for more space. There are two exceptions: it has just released the reserve, or the disk
-        does not look full. Then it tries again after a pause, which doubles with each failure.
+        The node therefore waits for more space, unless it has just released the reserve or the disk does not look full.
+        In those two cases the node tries again after a pause, which doubles with each failure.
         """
         is_repeated = now - self._failed_at < 2 * _RETRY_S_MAX
         self._retry_s = min(max(2 * self._retry_s, 1.0), _RETRY_S_MAX) if is_repeated else 0.0

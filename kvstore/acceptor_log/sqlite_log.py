@@ -5,7 +5,10 @@ followed by an update of the high-water file. That file records how far the log 
 the next start can detect lost records.
 
 The database also stores the *peer sequences*: the highest sequence that each peer has reported for its own log. A peer
-that later reports a lower one has lost data.
+that later reports a lower sequence has lost data.
+
+Other programs may open the database. If such a program holds the write lock, or blocks checkpoints for too long, the
+log continues in a copy of the file (`_move_to_new_file`).
 """
 
 import logging
@@ -51,8 +54,11 @@ logger = logging.getLogger(__name__)
 
 _INSERT = "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 _SELECT = "SELECT * FROM records WHERE sequence = ?"
+
+# For estimating the size of the WAL.
 _ROW_OVERHEAD_BYTES = 64
 _TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
+
 _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
 
 
@@ -121,14 +127,21 @@ class SqliteAcceptorLog(AcceptorLog):
         self._connection = connection
         self._high_water = high_water
         self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
-        self._wal_fd = os.open(data.acceptor_db_wal, os.O_RDWR)  # SQLite holds no lock on it that closing could drop
-        self._wal_bytes = 0
-        self._has_released_pages = False  # the file shrinks only at a checkpoint
-        self._blocked_wal_bytes = 0  # written since the last complete checkpoint
-        self._replaced_connections: list[sqlite3.Connection] = []  # to former files that still have readers
+
+        # Closing a descriptor drops the process's POSIX locks on the file. That is safe here: SQLite locks no WAL file.
+        self._wal_fd = os.open(data.acceptor_db_wal, os.O_RDWR)
+        self._wal_bytes = 0  # estimated bytes written since the last attempt at a checkpoint
+        self._has_released_pages = False  # forces a checkpoint, because only a checkpoint shrinks the file
+        self._blocked_wal_bytes = 0  # estimated bytes that have piled up in the WAL because checkpoints were incomplete
+
+        # Connections to the files that `_move_to_new_file` replaced. Each stays open while its file has readers.
+        self._replaced_connections: list[sqlite3.Connection] = []
         self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
-        self._is_syncing = False  # another thread's statement would wait for a checkpoint, or make it fail
-        self._failure: str | None = None
+
+        # No other thread may run a statement during `sync`: it would wait for the checkpoint, or make the checkpoint
+        # fail.
+        self._is_syncing = False
+        self._failure: str | None = None  # why a write failed; once this is set, all further writes are refused
 
     def sync(self) -> None:
         """Sync the WAL, and copy it into the database if it has grown long."""
@@ -174,6 +187,7 @@ class SqliteAcceptorLog(AcceptorLog):
         self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
 
     def _release_free_pages(self) -> None:
+        """Release the database's surplus free pages, so that the next checkpoint shrinks the file."""
         with translate_errors(self.directory.acceptor_db):
             pages_to_release = schema.count_pages_to_release(self._connection)
         if pages_to_release:
@@ -226,11 +240,13 @@ class SqliteAcceptorLog(AcceptorLog):
         os.close(self._wal_fd)
 
     def _lock_checkpoints(self) -> None:
+        """Keep other programs from checkpointing the current file. See `schema.CheckpointLock`."""
         if self._connection not in self._checkpoint_locks:
             self._checkpoint_locks[self._connection] = schema.CheckpointLock(self.directory.acceptor_db)
         self._checkpoint_locks[self._connection].take()
 
     def _begin_incarnation(self) -> None:
+        """Durably increment the incarnation in the database and in the mark, and prepare both files for appends."""
         identity = replace(self.identity, incarnation=self.identity.incarnation + 1)
         self._meta = replace(self._meta, identity=identity)
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
@@ -268,7 +284,12 @@ class SqliteAcceptorLog(AcceptorLog):
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Run the `with` block as a transaction. Writing can resume after `DiskFull`, but not `LogWriteFailed`."""
+        """Run the `with` block as a transaction, which also stores the peer sequences if they are due.
+
+        Raises:
+            DiskFull: The transaction was rolled back, and later writes may succeed.
+            LogWriteFailed: The log accepts no further writes.
+        """
         assert not self._is_syncing, "a write during a sync"
         if self._failure is not None:
             raise LogWriteFailed(self.directory.acceptor_db, reason=f"an earlier write failed: {self._failure}")
@@ -287,6 +308,7 @@ class SqliteAcceptorLog(AcceptorLog):
             self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
 
     def _begin(self) -> None:
+        """Begin a write transaction, in a copy of the database if another program holds the write lock."""
         try:
             self._connection.execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:
@@ -308,9 +330,9 @@ class SqliteAcceptorLog(AcceptorLog):
                 raise self._write_error(error) from error
             copy.chmod(0o600)
 
-            old = self._connection
+            old_connection = self._connection
             self._connection = replace_database(copy, path, reopen=lambda: schema.connect(path))
-            self._replaced_connections.append(old)
+            self._replaced_connections.append(old_connection)
             self._lock_checkpoints()
 
             old_wal_fd = self._wal_fd
@@ -325,6 +347,7 @@ class SqliteAcceptorLog(AcceptorLog):
         self._blocked_wal_bytes = 0
 
     def _write_error(self, error: sqlite3.Error) -> StorageError:
+        """Roll back, and return the exception to raise. Any error but a full disk also makes later writes fail."""
         try:
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
@@ -354,6 +377,7 @@ class SqliteAcceptorLog(AcceptorLog):
             self._checkpoint_locks.pop(closed).close()
 
     def _checkpoint(self) -> None:
+        """Copy the WAL into the database. Move to a new file if readers have prevented that for too long."""
         self._close_unread_files()
         self._blocked_wal_bytes += self._wal_bytes
         self._wal_bytes = 0
@@ -378,5 +402,5 @@ class SqliteAcceptorLog(AcceptorLog):
     def _read(self, sequence: int) -> LogRow | None:
         assert not self._is_syncing, "a read during a sync"
         with translate_errors(self.directory.acceptor_db):
-            found = self._connection.execute(_SELECT, (sequence,)).fetchall()
-        return LogRow._make(found[0]) if found else None
+            rows = self._connection.execute(_SELECT, (sequence,)).fetchall()
+        return LogRow._make(rows[0]) if rows else None

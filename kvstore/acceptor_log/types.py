@@ -40,7 +40,7 @@ class ClusterInfo:
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect.
         version: The initial cluster version, which determines the commands and formats that members may use.
         generation: How many times this node's log has been replaced. The node votes under an *acceptor id* that
-            combines its `--id` with this number, so that a new log is not mistaken for the one with the earlier votes.
+            combines its `--id` with this number, so that a new log is not mistaken for the log that cast earlier votes.
         latest_configuration: The newest configuration known to be decided, if the membership has changed. It is
             kept here because a node that has lost its state database must still find its peers.
     """
@@ -83,7 +83,7 @@ class ClusterInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplacedLog:
-    """What is known of a corrupt log that was replaced by an empty one. The node must now rejoin the cluster.
+    """The details saved from a corrupt log when it was replaced. The node needs them to rejoin the cluster.
 
     Attributes:
         storage_ids: The storage ids of the node's earlier logs, one of which the cluster has on record. There are
@@ -106,6 +106,7 @@ class RecoveredLog:
     Attributes:
         promised: Highest ballot promised or accepted. Values that the node only learned to be chosen do not count.
         accepted: Latest record of each slot, starting at the `from_slot` passed to `AcceptorLog.recover`.
+        first_slot: The oldest slot that is still in the log.
         log_end: One past the highest recorded slot.
     """
 

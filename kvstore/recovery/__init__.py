@@ -1,1 +1,5 @@
-"""From the files on disk to a replica that may vote and serve, and the checks that those files are intact."""
+"""Recovery of a node from its data directory.
+
+`replica` opens the acceptor log and the state, and builds a replica from them. `integrity` checks both for
+corruption.
+"""

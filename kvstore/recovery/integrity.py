@@ -4,7 +4,7 @@ A corrupt SQLite page can hide rows without any read failing. Missing key revisi
 in-memory key index is loaded. The server verifies the other tables before serving from them, unless a clean shutdown
 left a marker with the file's current size and mtime.
 
-The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
+The marker does not rule out bit rot. The *scrub* finds bit rot by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
 A node with a corrupt log stops voting, since it may have forgotten earlier votes.
 """
@@ -33,12 +33,15 @@ ReadDecided = Callable[[Slot, Slot, int], Awaitable[Sequence[DecidedEntry]]]
 
 _SHUTDOWN_MARKER: Final = "state-clean-shutdown"
 _ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching threads
+
+# The pace of the scrub.
 _SCRUB_ROWS_PER_STEP: Final = 500  # small, because a step competes with client requests for the GIL
 _LOG_READ_BYTES: Final = 64 << 10
 _LOG_READ_PAUSE_S: Final = 0.1
 _SCRUB_CPU_SHARE: Final = 0.0125  # for the state's rows; checking its pages and the log costs extra
 _SCRUB_INTERVAL_S: Final = 600.0
-_OPEN_RETRY_S: Final = 5.0
+
+_OPEN_RETRY_S: Final = 5.0  # the pause before a check tries again to open the database
 
 
 def mark_clean_shutdown(state_db: Path) -> None:
@@ -56,6 +59,7 @@ def consume_shutdown_marker(state_db: Path) -> bool:
 
 
 def _fingerprint(state_db: Path) -> bytes:
+    """Return the content of the shutdown marker: the database's size and modification time."""
     status = state_db.stat()
     return b"%d bytes, changed at %d\n" % (status.st_size, status.st_mtime_ns)
 
@@ -81,6 +85,7 @@ async def verify_state(
     is_done = False
     while not is_done:
         is_done, elapsed_s = await _run_check(_verify_step, state_db, verification, rows_per_step)
+        # Pause for so long that the step makes up only `cpu_share` of the total time.
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
 
 
@@ -89,7 +94,7 @@ async def scrub(state_db: Path, read_decided: ReadDecided, status: Callable[[], 
 
     Args:
         read_decided: Reads the log, given a start, an end and a limit in bytes.
-        status: Says which slots the log has.
+        status: Returns the current Paxos status, which gives the range of decided slots in the log.
 
     Raises:
         StateCorrupt: If the state database is corrupt.
@@ -102,10 +107,11 @@ async def scrub(state_db: Path, read_decided: ReadDecided, status: Callable[[], 
 
 
 async def _verify_log(read_decided: ReadDecided, status: Callable[[], Status]) -> None:
+    """Read all decided slots of the log, with pauses. Reading a record verifies its checksum."""
     start = status().first_slot
     end = status().decided_end
     while start < end:
-        entries = await read_decided(start, end, _LOG_READ_BYTES)  # which verifies each record's checksum
+        entries = await read_decided(start, end, _LOG_READ_BYTES)
         start = Slot(entries[-1].slot + 1 if entries else start + 1)
         await asyncio.sleep(_LOG_READ_PAUSE_S)
         start = max(start, status().first_slot)  # the log may have been truncated meanwhile
@@ -128,6 +134,7 @@ async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float
 
 
 def _open(state_db: Path) -> sqlite3.Connection:
+    """Open the database read-only. Raise `_OpenFailed` if a retry may help, and `StateCorrupt` otherwise."""
     try:
         return open_state_read_only(state_db)
     except OSError as error:  # opening may import a module, which also needs a file descriptor
@@ -141,6 +148,7 @@ def _open(state_db: Path) -> sqlite3.Connection:
 
 
 def _verify_step(state_db: Path, verification: Verification, rows_max: int) -> bool:
+    """Verify the next rows on a new connection, and return whether the verification is complete."""
     with closing(_open(state_db)) as connection:
         return verification.step(connection, rows_max=rows_max)
 

@@ -1,8 +1,11 @@
-"""Start-up and crash recovery: from what is on disk to a replica that may vote and serve.
+"""Start-up and crash recovery: builds a replica from the files in a node's data directory.
 
-`open_log` and `open_store` open the two databases of a data directory, replacing one that is corrupt.
-`recover_replica` reconciles the two and builds the replica. It needs no files, clock or network of its own, so the
-server, the simulator and the tests all run the same recovery.
+`open_log` and `open_store` open the acceptor log and the state database. Each replaces its database if that is corrupt.
+`recover_replica` reconciles the log with the state and builds the replica. It needs no files, clock or network of its
+own, so the server, the simulator and the tests all run the same recovery.
+
+An *unlogged* record belongs to a slot that was applied before the record was durable in this node's log. The state
+database keeps a copy of such records, from which recovery completes the log.
 """
 
 import logging
@@ -153,9 +156,9 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
         # Count learners that await promotion as voters: this node may not know that they were promoted.
-        voters = len(configuration.voters + configuration.promoting)
+        voter_count = len(configuration.voters + configuration.promoting)
         is_voter = configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters
-        is_needed_for_quorum = is_voter and voters - 1 <= voters // 2
+        is_needed_for_quorum = is_voter and voter_count - 1 <= voter_count // 2
         if has_peers and is_needed_for_quorum:
             reason = "there is no quorum without it"
             remedy = "run kv-admin force-new-cluster on another node"
@@ -170,6 +173,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
 
 
 def _state_has_peers(state_db: Path) -> bool:
+    """Return whether the state database lists several members. Return False if the database is unreadable."""
     with suppress(sqlite3.Error, StateCorrupt), closing(open_state_read_only(state_db)) as connection:
         return len(list(MEMBERS.read(connection, "ORDER BY node_id"))) > 1
     return False
@@ -238,7 +242,7 @@ def open_store(
     is_only_copy = first_slot > 0 and not has_peers
     try:
         if is_only_copy and marker.exists():
-            # Nothing can replace it, so check it again: the fault may have been in memory, and not on the disk.
+            # The state cannot be rebuilt, so check it again: the fault may have been in memory, and not on the disk.
             check_pages(state_db, with_indexes=True)
             verify_rows(state_db)
             logger.warning("state.db was marked as corrupt, but passes every check; using it")
@@ -274,6 +278,7 @@ def _move_corrupt_state_aside(state_db: Path, marker: Path, corruption: StateCor
 def _load_store(
     state_db: Path, timers: StageTimers | None, *, after_crash: bool = False
 ) -> tuple[sqlite3.Connection, Store]:
+    """Open the state database and load its store, or raise `StateCorrupt`. See `open_store` for the arguments."""
     with ExitStack() as on_failure:
         connection = open_state(state_db)
         on_failure.callback(connection.close)
@@ -323,8 +328,8 @@ def recover_replica(
     if not store.configurations():
         if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
             raise SnapshotNeeded("state.db is empty", min_applied_end=Slot(store.applied_end + 1))
-        first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
-        store.set_configurations(_encode_configurations([first]))
+        first_configuration = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
+        store.set_configurations(_encode_configurations([first_configuration]))
         store.commit_to_sqlite(NOTHING_UNLOGGED)
 
     durable = RecoveredState(
@@ -367,7 +372,7 @@ def _decode_unlogged(slot: Slot, encoded: bytes) -> LearnRecord:
 def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, ...]:
     """Return the records that were committed with the state, but that a crash kept from reaching the log.
 
-    They come back as learned values and not as votes, because the node never reported a vote for them.
+    They are returned as learned values and not as votes, because the node never reported a vote for their slots.
     """
     first_slot, _ = log.slot_range
     missing = []
@@ -392,8 +397,8 @@ def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterCloc
         value = entries[0].value
         if isinstance(value, Payload):
             origin = decode_batch(value.data).origin
-            is_own = origin.acceptor_id == log.acceptor_id and origin.uptime_ms > 0
-            return Downtime(slot + 1, partial(clock.since_ms, origin)) if is_own else None
+            has_usable_time = origin.acceptor_id == log.acceptor_id and origin.uptime_ms > 0
+            return Downtime(slot + 1, partial(clock.since_ms, origin)) if has_usable_time else None
     return None
 
 
@@ -410,7 +415,9 @@ def load_configurations(store: StoreReader) -> tuple[EffectiveConfiguration, ...
 
 
 def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
-    """Make the log hold the decided value of every applied slot from its first slot on (Whole log).
+    """Append to the log or truncate it, until it has the decided value of every applied slot ≥ its `first_slot`.
+
+    This establishes the invariant *Whole log* of `docs/internals/protocol.md`.
 
     Returns:
         The log's promise and first slot, and its votes in the slots that are not applied yet.
@@ -441,7 +448,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
 
 
 def _is_replayable(log: AcceptorLog, start: Slot, end: Slot) -> bool:
-    """Return whether peers can catch up on [start, end): each slot has a record."""
+    """Return whether each slot in [start, end) has a record, so that peers can catch up from this log."""
     while start < end:
         page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
         if not page:

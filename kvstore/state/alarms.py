@@ -3,6 +3,9 @@
 Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
 deletes and compaction. CORRUPT marks one member's database as corrupt, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
+
+The database quota is enforced here too. The leader writes into a batch how many bytes the batch may add (`quota_room`),
+and each command is charged against that amount.
 """
 
 import sqlite3
@@ -27,7 +30,8 @@ from kvstore.state.state_hash import StateHash
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
-# The stored type of a NOSPACE alarm for lack of disk space. Unlike a quota's alarm, it ends without an operator.
+# The stored type of a NOSPACE alarm that a lack of disk space has raised. Unlike the NOSPACE alarm for an exceeded
+# quota, it ends without an operator. Clients see both as NOSPACE.
 _DISK_NOSPACE = 100
 _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
@@ -61,8 +65,8 @@ class AlarmTable(Alarms):
         self._hash = state_hash
         self._members = members
         self._index = index
-        self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
-        self._leader_id = 0
+        self._room_bytes: int | None = None  # the bytes that the current batch may still add; None means no limit
+        self._leader_id = 0  # the member that gets a NOSPACE alarm if the batch exceeds that limit; 0 means no alarm
 
     @property
     def blocks_all_writes(self) -> bool:
@@ -80,7 +84,7 @@ class AlarmTable(Alarms):
             self._activate((member_id, _DISK_NOSPACE))
 
     def begin_batch(self, batch: CommandBatch) -> None:
-        """Limit the batch's commands to the room that the leader found under its quota."""
+        """Set how many bytes the batch's commands may add, from the `quota_room` that the leader measured."""
         self._room_bytes = None
         if batch.HasField("quota_room"):
             self._room_bytes = batch.quota_room.size_bytes
@@ -102,7 +106,7 @@ class AlarmTable(Alarms):
 
         Raises:
             CorruptCluster: If CORRUPT alarms block the command.
-            NoSpace: If it adds data, and a NOSPACE alarm is active or the quota has no room for it.
+            NoSpace: If the command adds data, and a NOSPACE alarm is active or the data would exceed the quota.
         """
         if not self.active and self._room_bytes is None:
             return
@@ -168,9 +172,10 @@ class AlarmTable(Alarms):
 
 
 def _public_type(alarm: int) -> int:
+    """Convert a stored alarm type to the type that clients see."""
     return NOSPACE if alarm == _DISK_NOSPACE else alarm
 
 
 def _to_messages(alarms: Iterable[tuple[int, int]]) -> list[AlarmMember]:
-    public = sorted({(member_id, _public_type(alarm)) for member_id, alarm in alarms})
-    return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in public]  # type: ignore[arg-type]
+    public_alarms = sorted({(member_id, _public_type(alarm)) for member_id, alarm in alarms})
+    return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in public_alarms]  # type: ignore[arg-type]

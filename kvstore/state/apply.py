@@ -3,9 +3,12 @@
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
-The client no longer needs the responses numbered below `acknowledged_below`. A *batch* holds the entries of one slot,
-whereas a *put batch* is one entry with several puts. An entry's `principal` is a number that identifies its sender for
-authorization.
+`Store` passes each entry of a decided slot to `Executor.apply`. A *batch* holds the entries of one slot, whereas a *put
+batch* is one entry with several puts. Besides its command, an entry has these fields:
+
+- `session` and `sequence` identify the request, so that a retry is recognized. A `session` of 0 means no session.
+- `acknowledged_below` says that the client no longer needs the responses with lower sequence numbers.
+- `principal` identifies the sender, for authorization.
 """
 
 from google.protobuf.message import Message
@@ -152,6 +155,7 @@ class Executor:
         return PutBatchResult(put_revisions)
 
     def _apply_puts_singly(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
+        """Apply each put of a put batch as an entry of its own. A rejected put gets revision 0 in the result."""
         results = []
         for put in split_entry(entry):
             result = yield from self.apply(slot, put)
@@ -163,7 +167,11 @@ class Executor:
         return PutBatchResult(revisions, rejections)
 
     def _may_attach_to_leases(self, principal: int, leases: set[int]) -> Resumable[bool]:
-        """Return whether the principal may attach keys to the leases, all of them exist, and no put can end one."""
+        """Return whether puts may attach keys to `leases` in bulk.
+
+        The principal needs permission for each lease, and each lease must exist. No lease may have `ends_with_keys`,
+        because one put could then end a lease that a later put uses.
+        """
         if self._auth.is_enabled:
             try:
                 yield from self._auth.authorize_leases(principal, leases)
@@ -175,6 +183,7 @@ class Executor:
     def _dispatch(  # noqa: C901 - a flat dispatch
         self, slot: int, entry: Entry, command: str | None
     ) -> Resumable[Response | EncodedTxnResponse]:
+        """Execute the entry's command, whose field name is `command`. May raise `RequestRejected`."""
         match command:
             case "put":
                 return self._put(entry.put)
@@ -258,6 +267,7 @@ class Executor:
         return response
 
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
+        """Renew the leases in `command.renew`, then revoke the leases in `command.expire` that are still due."""
         leases = self._keyspace.leases
         yield from leases.renew(command.renew)
         self._stamps.set_author(LEASE_EXPIRY)

@@ -4,9 +4,9 @@ A *principal* is a number that says who sent a request and how they proved it. E
 for a client certificate, and a second number for the current password. Numbers are never reused, so changing a
 password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old number.
 
-A write is authorized twice, by the same rule. The node that receives it checks first, so that a forbidden write is
-never measured or given room. It is checked again when it is applied, in log order, and is therefore rejected even if
-that node had not yet heard that the permission was revoked.
+A write is authorized twice, by the same rule. The receiving node checks first, so that it spends no work or memory on a
+forbidden write. Every replica checks again when it applies the write, in log order. The write is therefore rejected
+even if the receiving node had not yet heard that the permission was revoked.
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row is added to the hash by which replicas compare their states. Passwords and tokens are stored only as
@@ -33,6 +33,7 @@ from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
 ANONYMOUS: Final = 0
+"""The principal of a request without credentials."""
 INTERNAL_PRINCIPAL: Final = 1
 """The principal of a node that acts on its own behalf. No client can obtain it."""
 
@@ -43,8 +44,8 @@ TOKENS_MAX: Final = 10_000
 USERS_AND_ROLES_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
 AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
-_CACHE_MAX: Final = 4096
-_QUICK_CHECK_STEPS: Final = 64
+_CACHE_MAX: Final = 4096  # principals whose permissions are cached
+_QUICK_CHECK_STEPS: Final = 64  # `Auth.permits` gives up on a check that needs more steps
 _NODE_COMMANDS: Final = frozenset({"publish_member", "disk_alarm", "open_session", "expire_sessions", "update_leases"})
 """Commands that only nodes construct, and that therefore carry no principal.
 
@@ -124,7 +125,8 @@ class Auth:
         status = rows["status"].get("", {})
         self.is_enabled: bool = status.get("enabled", False)
         self.revision: int = status.get("revision", 1)
-        self._last_principal: int = status.get("last_credential", INTERNAL_PRINCIPAL)  # its name on disk
+        # The highest principal that has been assigned. The stored row calls it "last_credential".
+        self._last_principal: int = status.get("last_credential", INTERNAL_PRINCIPAL)
         self.users = {name: User(**fields) for name, fields in rows["user"].items()}
         self.roles: dict[str, list[Grant]] = {
             name: [Grant(bytes.fromhex(key), bytes.fromhex(end), kind) for key, end, kind in grants]
@@ -139,11 +141,11 @@ class Auth:
 
     def _reset_caches(self) -> None:
         """Reset the caches. They may depend only on the users and roles, which change only in `apply`."""
-        self._owners: dict[int, User] = {}  # by principal
+        self._owners: dict[int, User] = {}  # the user of each valid principal
         for user in self.users.values():
             self._owners[user.id] = user
             self._owners[user.password_id] = user
-        self._permissions: dict[int, Permissions] = {}
+        self._permissions: dict[int, Permissions] = {}  # by principal, filled on demand
 
     # Authorization
 
@@ -152,7 +154,7 @@ class Auth:
         return self._owners.get(principal)
 
     def permissions(self, principal: int) -> Permissions:
-        """Return what a principal permits now, which is everything while authentication is disabled.
+        """Return a principal's current permissions, which are unrestricted while authentication is disabled.
 
         Raises:
             AccessDenied: If the principal is anonymous or revoked.
@@ -243,7 +245,7 @@ class Auth:
         yield from self.check_in_steps(entry.principal, getattr(entry, command))
 
     def permits(self, principal: int, request: Any) -> bool | None:
-        """Return whether `check_in_steps` would pass, or None if that cannot be found out without pausing."""
+        """Return whether `check_in_steps` would pass, or None if the check is too long to run without a pause."""
         try:
             permissions = self.permissions(principal)
             if permissions.is_root:
@@ -344,8 +346,8 @@ class Auth:
                 self.revision += 1
 
         self._reset_caches()
-        valid = self._owners if self.is_enabled else {}
-        self._drop_tokens([digest for digest, token in self.tokens.items() if token.principal not in valid])
+        valid_principals = self._owners if self.is_enabled else {}
+        self._drop_tokens([digest for digest, token in self.tokens.items() if token.principal not in valid_principals])
         self._write_status()
 
     def _enable(self) -> None:
@@ -404,14 +406,14 @@ class Auth:
                 self._write("role", name, None)
             case rpc.AuthRoleGrantPermissionRequest(name=name):
                 grant = _parse_grant(request)
-                others = _without_range(self.role(name), grant.key, grant.range_end)
+                other_grants = _without_range(self.role(name), grant.key, grant.range_end)
                 self._check_users_and_roles_size()
-                self._put_role(name, sorted([*others, grant], key=lambda other: other.key))
+                self._put_role(name, sorted([*other_grants, grant], key=lambda other: other.key))
             case rpc.AuthRoleRevokePermissionRequest(role=name):
-                others = _without_range(self.role(name), request.key, request.range_end)
-                if others == self.roles[name]:
+                other_grants = _without_range(self.role(name), request.key, request.range_end)
+                if other_grants == self.roles[name]:
                     raise AuthRejected("permission is not granted to the role")
-                self._put_role(name, others)
+                self._put_role(name, other_grants)
 
     def _protect_root(self, *names: str) -> None:
         """Refuse to remove the root user, the root role or the link between them while authentication is on."""
@@ -427,6 +429,7 @@ class Auth:
             )
 
     def _set_password(self, user: User, password_hash: str | None) -> None:
+        """Store the user with a new password and a new password principal, which invalidates the old principal."""
         self._last_principal += 1
         self._put_user(user._replace(password_id=self._last_principal, password_hash=password_hash))
 
@@ -438,6 +441,7 @@ class Auth:
     # Tokens
 
     def _store_token(self, command: StoreToken, principal: int) -> None:
+        """Store the token of a login. First drop the expired tokens, and evict a token if there are too many."""
         if not self.is_enabled:
             raise AuthRejected("authentication is not enabled")
         index = self._tokens_by_expiry
@@ -447,9 +451,9 @@ class Auth:
             self._unindex_token(new_digest, self.tokens[new_digest])
         elif len(self.tokens) >= TOKENS_MAX:
             # Evict from the user with the most tokens, so that one user's repeated logins lock out nobody else.
-            most_used = max(sorted(index), key=lambda owner: len(index[owner]))
-            _, oldest = index[most_used][0]
-            self._drop_tokens([oldest])
+            busiest_principal = max(sorted(index), key=lambda owner: len(index[owner]))
+            _, first_to_expire = index[busiest_principal][0]
+            self._drop_tokens([first_to_expire])
 
         token = Token(principal, command.expires_at_s)
         self.tokens[new_digest] = token
@@ -457,8 +461,9 @@ class Auth:
         self._write("token", new_digest, token)
 
     def _expired_tokens(self, now_s: int) -> Iterator[str]:
-        for owned in self._tokens_by_expiry.values():
-            for expires_at_s, digest in owned:
+        """Yield the digest of each token that has expired by the Unix time `now_s`."""
+        for principal_tokens in self._tokens_by_expiry.values():
+            for expires_at_s, digest in principal_tokens:
                 if expires_at_s > now_s:
                     break
                 yield digest
@@ -469,13 +474,13 @@ class Auth:
             self._write("token", digest, None)
 
     def _index_token(self, digest: str, token: Token) -> None:
-        owned = self._tokens_by_expiry.setdefault(token.principal, [])
-        bisect.insort(owned, (token.expires_at_s, digest))
+        principal_tokens = self._tokens_by_expiry.setdefault(token.principal, [])
+        bisect.insort(principal_tokens, (token.expires_at_s, digest))
 
     def _unindex_token(self, digest: str, token: Token) -> None:
-        owned = self._tokens_by_expiry[token.principal]
-        del owned[bisect.bisect_left(owned, (token.expires_at_s, digest))]
-        if not owned:
+        principal_tokens = self._tokens_by_expiry[token.principal]
+        del principal_tokens[bisect.bisect_left(principal_tokens, (token.expires_at_s, digest))]
+        if not principal_tokens:
             del self._tokens_by_expiry[token.principal]
 
     # Storage
@@ -504,6 +509,7 @@ class Auth:
 
 
 def _without_range(grants: list[Grant], key: bytes, range_end: bytes) -> list[Grant]:
+    """Return `grants` without the grant for exactly this range. Grants that only overlap the range remain."""
     return [grant for grant in grants if (grant.key, grant.range_end) != (key, range_end)]
 
 

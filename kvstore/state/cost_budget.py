@@ -31,20 +31,21 @@ from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import STEP_WORK_MIN, Resumable
 
-# Reads are priced in points. Visiting an entry of the key index, to count a key or skip a deleted one, costs one.
+# Reads are priced in *points*. Visiting an entry of the key index costs one point, which is the whole price of counting
+# a key or of skipping a deleted key.
 _KEY_POINTS: Final = 20  # to read a key
 _SCAN_POINTS: Final = 4 * _KEY_POINTS  # to start a scan
 _HISTORY_POINTS: Final = 8  # to look up an older row
-_POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS
-_SMALL_POINTS: Final = 256 * _KEY_POINTS  # a command up to this cost is small
+_POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS  # the limit for one command
+_SMALL_POINTS: Final = 256 * _KEY_POINTS  # the limit for a *small* command, which is accepted even in a full slot
 
 _SLOT_LIMIT_FACTOR: Final = 4
 """A slot may cost as much as this many commands at their limits. Beyond that, only small commands are accepted."""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""A value that a scan skips is charged its length divided by this."""
+"""A scan that skips a value is charged the value's length divided by this number."""
 
-_PAGE_KEYS: Final = 1024
+_PAGE_KEYS: Final = 1024  # the most keys that a scan visits between two pauses
 
 _TOMBSTONES_PASSED_MAX: Final = 500_000
 """Number of compacted tombstones that a slot's scans may skip before they start to garbage-collect them."""
@@ -76,6 +77,8 @@ class CostBudget:
         # A compaction within this slot does not lower the charges until the next slot.
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
+
+        # The totals of the slot's earlier commands.
         self._slot_points = 0
         self._slot_read_bytes = 0
         self._slot_response_bytes = 0
@@ -110,9 +113,9 @@ class CostBudget:
     def charge_put(self, request: PutRequest) -> int:
         """Charge for the previous value if the put needs it, and return the length of the value it will store."""
         if request.prev_kv or request.ignore_value:
-            previous = self._charge_key(request.key, with_value=True, returned=request.prev_kv)
+            previous_length = self._charge_key(request.key, with_value=True, returned=request.prev_kv)
             if request.ignore_value:
-                return previous
+                return previous_length
         return len(request.value)
 
     def charge_delete(self, request: DeleteRangeRequest) -> Resumable[None]:
@@ -170,7 +173,7 @@ class CostBudget:
 
     @property
     def measured_bytes(self) -> int:
-        """The most that the command will read or return, according to the charges so far."""
+        """An upper bound on the bytes that the command will read or return, according to the charges so far."""
         return max(self._read_bytes, self._response_bytes)
 
     # While a command runs
@@ -215,6 +218,7 @@ class CostBudget:
         return length
 
     def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Resumable[None]:
+        """Charge for reading a range and for its response. `after_write` says that the transaction writes first."""
         if not request.range_end and request.revision <= 0:
             self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
             return
@@ -245,6 +249,7 @@ class CostBudget:
     def _charge_rows(
         self, request: RangeRequest, row_id_end: int, matches_max: int, *, is_historical: bool
     ) -> Resumable[list[int]]:
+        """Do the work of `_charge_scan`, on the state that consists of the rows with ids below `row_id_end`."""
         keyspace = self._keyspace
         keys = interval(request.key, request.range_end)
         entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
@@ -253,11 +258,11 @@ class CostBudget:
         if changed:
             # A key's rows form a skip list with a long link every 64 changes, so going back over n changes reads at
             # most min(n, 64 + n / 64) rows.
-            newer = keyspace.rows.next_row_id - row_id_end
+            newer_rows = keyspace.rows.next_row_id - row_id_end
             header = None if request.range_end else keyspace.live_header(request.key)
             if header is not None and header.create_revision <= request.revision:
-                newer = min(newer, header.version)  # the key's version counts every change since its creation
-            self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_POINTS)
+                newer_rows = min(newer_rows, header.version)  # the key's version counts every change since its creation
+            self._charge(min(newer_rows, 64 * changed + newer_rows // 64) * _HISTORY_POINTS)
 
         sizes: list[int] = []
         if request.count_only or not entries:
@@ -266,10 +271,10 @@ class CostBudget:
         keys_only = request.keys_only
         descending = request.sort_order == RangeRequest.DESCEND
         rest: Interval | None = keys
-        size = 4  # pages start small because a range with a limit needs only its first keys
+        page_size = 4  # pages start small because a range with a limit needs only its first keys
         while rest is not None:
-            page, headers, rest = yield from keyspace.page(rest, row_id_end, size, descending=descending)
-            size = min(8 * size, _PAGE_KEYS)
+            page, headers, rest = yield from keyspace.page(rest, row_id_end, page_size, descending=descending)
+            page_size = min(8 * page_size, _PAGE_KEYS)
             for key, packed, matches in zip(page, headers, match_filters(request, headers), strict=True):
                 value_length = make_header(ROW_HEADER.unpack(packed)).value_length
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
@@ -292,8 +297,8 @@ class CostBudget:
         self._charge(_SCAN_POINTS)
         index = self._keyspace.index
         compacted = self._compacted
-        # Page boundaries depend on garbage collection, so they differ between replicas. To get the same cost on all of
-        # them, charge once after the loop, and for at most one entry more than the limit allows.
+        # Page boundaries depend on garbage collection, so they differ between replicas. To get the same cost on every
+        # replica, charge once after the loop, and for at most one entry more than the limit allows.
         points_max = _SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS
         entries_max = points_max - self._points + 1
 
@@ -305,35 +310,38 @@ class CostBudget:
             start = rest.start
             page, rest = index.page(rest, _PAGE_KEYS, with_deleted=True)
             end = keys.end if rest is None else rest.start
-            charged = page
+            charged_keys = page
             if compacted and index.count_deleted(Interval(start, end)):
                 headers = zip(page, map(ROW_HEADER.unpack, index.headers(page)), strict=True)
                 # Tombstones (version 0) from before the compacted revision are garbage, so they are not charged.
-                charged = [key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted]
-            entries += len(charged)
-            key_bytes += sum(map(len, charged))
+                charged_keys = [
+                    key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted
+                ]
+            entries += len(charged_keys)
+            key_bytes += sum(map(len, charged_keys))
             if row_id_end is not None:
                 # The first field of a header is the row id.
                 changed += len([header for header in index.headers(page) if ROW_HEADER.unpack(header)[0] >= row_id_end])
             yield 1 + len(page) // 8
             if self._gc is not None and self._gc.has_garbage:
-                yield self._assist_gc(self._gc, len(page) - len(charged))
+                yield self._assist_gc(self._gc, len(page) - len(charged_keys))
 
         self._charge(min(entries, entries_max))
         self._charge(read_bytes=key_bytes)
         return entries, changed
 
     def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
-        """Collect garbage in proportion to the compacted tombstones just passed, and return the work spent.
+        """Collect garbage after a scan has skipped `garbage` compacted tombstones, and return the work units spent.
 
-        Other replicas may have removed them already, so they cannot be charged. If they were not collected either, a
-        command could pass over them thousands of times for free.
+        The command cannot be charged for these tombstones, because other replicas may have removed them already.
+        Without this collection, a command could therefore pass over them thousands of times for free.
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return garbage // _KEY_POINTS
         rows = garbage // 2 + 1
-        with self._keyspace.pin(self._compacted):  # the slot's scans are still charged for the rows that it compacts
+        # Keep the rows that a compaction within this slot has discarded: the slot's scans are still charged for them.
+        with self._keyspace.pin(self._compacted):
             gc.step(rows)
         return rows
 
@@ -350,17 +358,18 @@ class CostBudget:
 
     def _charge_overlaps(self, deletes: list[Interval]) -> Resumable[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
-        covered: bytes | None = b""  # the furthest end of the deletes so far; None is unbounded
+        covered_end: bytes | None = b""  # the furthest end of the deletes so far; None is unbounded
         for start, end in sorted(deletes, key=lambda keys: keys.start):
-            is_contained = covered is None or (end is not None and end < covered)
-            overlap_end = end if is_contained else covered
+            is_contained = covered_end is None or (end is not None and end < covered_end)
+            overlap_end = end if is_contained else covered_end
             if overlap_end is None or start < overlap_end:
                 yield from self._charge_index(Interval(start, overlap_end))
             if not is_contained:
-                covered = end
+                covered_end = end
 
     @property
     def _slot_is_full(self) -> bool:
+        """Whether the slot's earlier commands have reached a shared limit, so that only small commands may follow."""
         return (
             self._slot_points >= _SLOT_LIMIT_FACTOR * _POINTS_MAX
             or self._slot_read_bytes >= _SLOT_LIMIT_FACTOR * READ_BYTES_MAX
@@ -368,6 +377,7 @@ class CostBudget:
         )
 
     def _charge(self, points: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
+        """Add to the current command's cost, and raise `LimitExceeded` if the cost now exceeds a limit."""
         self.work += points / (2 * _KEY_POINTS)
         self._points += points
         self._read_bytes += read_bytes
@@ -401,4 +411,5 @@ class CostBudget:
 
 
 def _reads_values(request: RangeRequest) -> bool:
+    """Return whether a range needs its values, either to return them or to sort by them."""
     return not request.count_only and (not request.keys_only or request.sort_target == RangeRequest.VALUE)

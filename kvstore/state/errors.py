@@ -1,7 +1,7 @@
 """Exceptions of the state machine.
 
-A `RequestRejected` is reported to the client. etcd's Go client compares the messages byte for byte, so those taken from
-etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica cannot continue.
+A `RequestRejected` is reported to the client. etcd's Go client compares error messages byte for byte, so the messages
+taken from etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica cannot continue.
 """
 
 import sqlite3
@@ -56,7 +56,7 @@ class NotAnInteger(RequestRejected):
 
 
 class CounterOverflow(RequestRejected):
-    """An increment in a transaction whose sum is out of range."""
+    """An increment in a transaction would take the counter beyond 64 bits."""
 
     code = Code.OUT_OF_RANGE
     message = "kvstore: the increment would overflow 64 bits; nothing was changed"
@@ -241,7 +241,7 @@ class UnknownCommand(Exception):
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"{problem}: upgrade this node")
-        self.problem = problem  # without the remedy, which suits only a node
+        self.problem = problem  # the message without "upgrade this node", for callers that are not a node
 
 
 class StateUnusable(Exception):
@@ -271,7 +271,7 @@ def translate_error(error: sqlite3.Error) -> StateUnusable:
     """Convert an SQLite error to the matching `StateUnusable`."""
     extended_code = getattr(error, "sqlite_errorcode", 0)
     code = extended_code & 0xFF  # the low byte is the primary result code
-    # SQLite reports a full disk as an I/O error if it is the WAL's index that cannot grow.
+    # If the WAL's index cannot grow, SQLite reports the full disk as an I/O error.
     if code == sqlite3.SQLITE_FULL or extended_code == sqlite3.SQLITE_IOERR_SHMSIZE:
         return StateFull(f"no space to write the state database: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:

@@ -1,6 +1,7 @@
-"""What a valid transaction touches, in any of its branches, as far as that is known without looking at stored data.
+"""The footprint of a valid transaction: the keys and leases that any of its branches names, and whether it writes.
 
-The node that receives a transaction walks the message once, in `check_txn`. All its later checks ask the footprint.
+A footprint is computed without looking at stored data. The node that receives a transaction walks the protobuf message
+only once, in `check_txn`. The node's later checks, such as authorization, use the footprint instead of the message.
 """
 
 from typing import Any, Final
@@ -11,7 +12,7 @@ from kvstore.state.operations import EXTENSIONS
 from kvstore.state.validation import ParsedTxn
 
 _CHEAP_READS_MAX: Final = 10  # this many values of the largest size fit into a response
-_VALUE: Final = Compare.VALUE  # looking it up on the class is slow
+_VALUE: Final = Compare.VALUE  # cached, because looking up an enum value on a protobuf class is slow
 
 
 class Footprint:
@@ -23,8 +24,8 @@ class Footprint:
         is_read_only: Whether no branch can write, so that the transaction can bypass the log.
         is_serializable: Whether the transaction has ranges, and all of them allow stale state. Unlike in etcd, a
             transaction with only comparisons is linearizable, because the client did not opt out.
-        read_keys: The keys whose values the transaction may read. None if only a dry run can tell its cost, because it
-            has a range of keys, a nested transaction, or more than a few reads.
+        read_keys: The keys whose values the transaction may read. None if the transaction has a range of keys, a nested
+            transaction, or more than `_CHEAP_READS_MAX` reads. Only a dry run can then tell its cost.
     """
 
     def __init__(self, txn: ParsedTxn) -> None:
@@ -32,9 +33,11 @@ class Footprint:
         self.parts: list[Any] = []
         self.leases: set[int] = set()
         self.is_read_only = True
+
+        # `_add` collects these, and `is_serializable` and `read_keys` are derived from them.
         self._allows_stale: list[bool] = []  # for each range, whether it is serializable
-        self._keys: list[bytes] = []
-        self._reads = 0
+        self._keys: list[bytes] = []  # the keys whose values may be read
+        self._reads = 0  # the number of compares, extensions and operations that read a value
         self._is_simple = True  # no range of keys and no nested transaction
 
         self._add(txn)
@@ -42,6 +45,7 @@ class Footprint:
         self.read_keys = self._keys if self._is_simple and self._reads <= _CHEAP_READS_MAX else None
 
     def _add(self, txn: ParsedTxn) -> None:
+        """Add the compares and both branches of `txn`, including its nested transactions."""
         self._reads += len(txn.compares)
         self.parts += txn.compares
         for compare in txn.compares:

@@ -1,4 +1,4 @@
-"""Intervals of keys, and how requests spell them."""
+"""Half-open intervals of keys, and their conversion from the `key` and `range_end` of etcd's requests."""
 
 from typing import NamedTuple
 

@@ -1,10 +1,13 @@
 """Leases, their deadlines, and the replicated clock that the deadlines refer to.
 
-Which keys are attached to a lease is tracked elsewhere. Leases are stored on disk behind a small cache, so the database
-size quota bounds their number.
+Leases are stored on disk behind a small cache, so the database size quota bounds their number. The key index
+(`kvstore.state.mvcc.key_index`) tracks which keys are attached to each lease.
 
-A key with a TTL has a lease of its own, which is granted with `ends_with_keys`. Otherwise each rewrite of the key would
-leave a lease behind.
+The lease clock advances only when a batch is applied, so an idle leader proposes batches just to advance it. A *tick*
+is the pause between two such batches.
+
+A key with a TTL has a lease of its own. That lease is granted with `ends_with_keys`, so it ends when it loses its last
+key. Otherwise each rewrite of the key would leave a lease behind.
 """
 
 import heapq
@@ -37,8 +40,8 @@ The charge stands for memory: about 64 bytes per lease, including the response.
 
 _TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
-_CACHED_MAX: Final = 16_384
-_PENDING_MAX: Final = 1024
+_CACHED_MAX: Final = 16_384  # leases in the read cache
+_PENDING_MAX: Final = 1024  # grants and renewals that are buffered before they are written to SQLite
 
 
 @dataclass(slots=True)
@@ -49,13 +52,15 @@ class LeaseClock:
     The interval counts only if it began after all batches in earlier slots were proposed. The counted intervals then
     follow each other without overlap, so between two batches the clock gains at most the time between their proposals.
 
-    That condition holds for the batches below the slot `Origin.decided_end`, as the proposer attests, and for those of
-    the proposer's own ballot. Any other batch may come from a rival leader that was active at the same time, so it
-    voids the interval.
+    That condition holds for the batches below the slot `Origin.decided_end`, as the proposer attests. It also holds for
+    the batches of the proposer's own ballot. Any other earlier batch may come from a rival leader that was active at
+    the same time. If there is such a batch, the interval is not counted.
 
     Attributes:
-        round: With `acceptor_id`, the ballot in which the latest batch was first proposed.
-        batches_end: The slot after that batch.
+        now_ms: The current time on this clock.
+        round: The round of the ballot in which the latest batch was first proposed.
+        acceptor_id: The acceptor id of that ballot.
+        batches_end: The slot after the latest batch.
         other_ballots_end: The slot after the latest batch of any other ballot.
     """
 
@@ -96,7 +101,7 @@ class _LeaseRow(NamedTuple):
 def lifetime_ms(ttl_s: int) -> int:
     """Return how long an unrenewed lease lasts on the lease clock: its TTL, and a margin for a leader's fast clock.
 
-    Two clocks' rates differ by up to 10 % while NTP slews one of them, which moves it by at most a second.
+    The rates of two clocks differ by up to 10 % while NTP slews one clock. Slewing moves a clock by at most a second.
     """
     return ttl_s * 1000 + min(ttl_s * 1000 // 9 + 2, 1000)  # 2 ms for rounding
 
@@ -119,7 +124,7 @@ class Leases:
     """A read-only view of the leases.
 
     Attributes:
-        earliest_expiry_ms: No lease is due before this time. It may be too early until the next call of `due`.
+        earliest_expiry_ms: A lower bound on the deadlines of all leases. Each call of `due` makes the bound exact.
     """
 
     def __init__(self, database: Database, clock: LeaseClock) -> None:
@@ -158,31 +163,32 @@ class Leases:
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
         with self._database.translated_errors():
-            found = self._find(lease_id)
-        return None if found is None else Lease(found.id, found.ttl_s)
+            row = self._find(lease_id)
+        return None if row is None else Lease(row.id, row.ttl_s)
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._cache or self._find(lease_id) is not None
 
     def ends_with_keys(self, lease_id: int) -> bool:
         """Return whether the lease exists, and is to end when it loses its last key."""
-        found = self._cache.get(lease_id) or self._find(lease_id)
-        return found is not None and found.signed_ttl_s < 0
+        row = self._cache.get(lease_id) or self._find(lease_id)
+        return row is not None and row.signed_ttl_s < 0
 
     def remaining_s(self, lease_id: int, *, since_batch_ms: float = 0) -> int:
-        """Return the whole seconds that are left of an existing lease's TTL, allowing for a tick that is under way.
+        """Return the whole seconds that are left of an existing lease's TTL.
 
-        `since_batch_ms` is the time since this node saw the latest batch, or infinite if it does not know.
+        The lease clock stands still between batches, so this also subtracts an estimate of the time since the latest
+        batch. `since_batch_ms` is the time since this node saw that batch, or infinite if the node does not know.
         """
         with self._database.translated_errors():
-            found = self._find(lease_id)
-        assert found is not None, f"lease {lease_id} does not exist"
+            row = self._find(lease_id)
+        assert row is not None, f"lease {lease_id} does not exist"
 
-        tick_ms = _tick_ms(found.expires_at_ms - self.clock.now_ms)
+        tick_ms = _tick_ms(row.expires_at_ms - self.clock.now_ms)
         pending_ms = int(min(max(TICK_MS, since_batch_ms), tick_ms))
-        renewed_at_ms = found.expires_at_ms - lifetime_ms(found.ttl_s)
+        renewed_at_ms = row.expires_at_ms - lifetime_ms(row.ttl_s)
         age_ms = self.clock.now_ms + pending_ms - renewed_at_ms
-        return max(0, (found.ttl_s * 1000 - age_ms) // 1000)
+        return max(0, (row.ttl_s * 1000 - age_ms) // 1000)
 
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:
         """Return the ids of the leases that will be due at `clock_ms`, earliest first."""
@@ -203,27 +209,29 @@ class Leases:
             self._pending.clear()
 
     def _read(self, clause: str, *parameters: int) -> Iterator[tuple[int, int, int]]:
+        """Flush the buffered changes, and yield (id, signed TTL, deadline) of the leases that `clause` selects."""
         with self._database.translated_errors():
             self.flush()
             yield from LEASES.read(self._connection, clause, *parameters)
 
     def _find(self, lease_id: int) -> _LeaseRow | None:
-        found = self._cache.get(lease_id) or self._pending.get(lease_id)
-        if found is not None:
-            return found
+        """Look up a lease in memory, then in SQLite. Return None if it does not exist."""
+        lease = self._cache.get(lease_id) or self._pending.get(lease_id)
+        if lease is not None:
+            return lease
         row = next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)
         if row is None:
             return None
 
         if len(self._cache) >= _CACHED_MAX:
             self._cache.clear()
-        found = _LeaseRow(*row)
-        self._cache[lease_id] = found
-        return found
+        lease = _LeaseRow(*row)
+        self._cache[lease_id] = lease
+        return lease
 
 
 class LeaseTable(Leases):
-    """The leases, with the changes that commands make to them."""
+    """Grants, renews and removes leases as commands are applied."""
 
     def __init__(self, database: Database, state_hash: StateHash, clock: LeaseClock) -> None:
         super().__init__(database, clock)
@@ -267,9 +275,9 @@ class LeaseTable(Leases):
     def renew(self, lease_ids: Iterable[int]) -> Resumable[None]:
         """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored."""
         for lease_id in lease_ids:
-            found = self._find(lease_id)
-            if found is not None:
-                renewed = self._start(lease_id, found.signed_ttl_s)
+            lease = self._find(lease_id)
+            if lease is not None:
+                renewed = self._start(lease_id, lease.signed_ttl_s)
                 self._hash.add_event("lease renewed", lease_id, renewed.expires_at_ms)
             yield 1
 
@@ -282,6 +290,7 @@ class LeaseTable(Leases):
         self._hash.add_event("lease ended", lease_id)
 
     def _start(self, lease_id: int, signed_ttl_s: int) -> _LeaseRow:
+        """Set a lease's deadline to a full lifetime from now, buffer the write, and return the new row."""
         expires_at_ms = self.clock.now_ms + lifetime_ms(abs(signed_ttl_s))
         row = _LeaseRow(lease_id, signed_ttl_s, expires_at_ms)
         self._pending[lease_id] = row

@@ -21,10 +21,13 @@ TXN_TOTAL_OPERATIONS_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_COMMAND_BYTES: Final = 64 << 10
-"""Reads and responses up to this size are exempt from limits that many commands share, such as those of a batch."""
+"""Reads and responses up to this size are exempt from the limits that commands share, such as a batch's limits."""
 
 RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
-"""Logical size of the responses cached by all sessions. Beyond it, the least recently used sessions lose theirs."""
+"""Logical size of the responses cached by all sessions.
+
+Beyond this size, the responses of the least recently used sessions are evicted.
+"""
 
 RANGE_BYTES_MAX: Final = 256 << 20
 """Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""
@@ -41,7 +44,7 @@ class StateLimits:
     """Limits that affect the results of commands, and so must be equal on all replicas. The database records them."""
 
     txn_operations_max: int = TXN_OPERATIONS_MAX
-    """Operations per branch. A nested transaction gets what its parent leaves unused, as in etcd."""
+    """Operations per branch. As in etcd, a nested transaction gets the part of this limit that its parent leaves."""
 
     txn_depth_max: int = 16
     """Nesting depth, kept far below protobuf's limit of 100 levels.

@@ -46,7 +46,7 @@ class Members:
 
 
 class MemberTable(Members):
-    """The members, with the changes that decided slots make to them."""
+    """Updates the member list as decided slots are applied."""
 
     def __init__(self, database: Database, state_hash: StateHash) -> None:
         super().__init__(database)
@@ -54,8 +54,8 @@ class MemberTable(Members):
 
     def publish(self, member: PublishMember) -> MemberPublished:
         """Insert or replace a member's name and URLs. A node that was removed meanwhile is ignored."""
-        current = self._member_set()
-        if current is not None and member.node_id not in current.generations:
+        member_set = self._member_set()
+        if member_set is not None and member.node_id not in member_set.generations:
             return MemberPublished(member.node_id)
         client_urls = json.dumps(list(member.client_urls))
         peer_urls = json.dumps(list(member.peer_urls))
@@ -66,22 +66,26 @@ class MemberTable(Members):
 
     def voters(self) -> Sequence[int]:
         """Return the node ids of the voters. Until the membership first changes, every published member votes."""
-        current = self._member_set()
-        return [member.node_id for member in self.all()] if current is None else current.voters
+        member_set = self._member_set()
+        return [member.node_id for member in self.all()] if member_set is None else member_set.voters
 
     def reconfigure(self, members: MemberSet) -> list[int]:
         """Store a new membership. Delete the members that were removed or replaced, and return their node ids."""
         previous = self._member_set()
-        generations = {} if previous is None else previous.generations
-        published = [member.node_id for member in self.all()]
-        gone = [node_id for node_id in published if members.generations.get(node_id) != generations.get(node_id, 0)]
-        self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(node_id,) for node_id in gone])
+        old_generations = {} if previous is None else previous.generations
+        published_ids = [member.node_id for member in self.all()]
+        # A removed member has no generation any more, and a replaced member has a new generation.
+        departed_ids = [
+            node_id for node_id in published_ids if members.generations.get(node_id) != old_generations.get(node_id, 0)
+        ]
+        self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(node_id,) for node_id in departed_ids])
 
         encoded = json.dumps([members.voters, sorted(members.generations.items())])
         META.write(self._connection, [(MEMBER_SET_ROW, encoded)])
-        return gone
+        return departed_ids
 
     def _member_set(self) -> MemberSet | None:
+        """Return the stored membership, or None if the membership has never changed."""
         stored = read_meta_value(self._connection, MEMBER_SET_ROW)
         if not stored:
             return None

@@ -1,4 +1,4 @@
-"""What a user may do: the one place that maps a request to the permissions it needs.
+"""Maps each request to the permissions that it needs. `kvstore.state.auth` applies these rules to users.
 
 The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
 permissions of its comparisons and of both branches. A write with `prev_kv` also needs read permission, because it
@@ -35,6 +35,8 @@ class KeySet:
     """A union of key intervals."""
 
     def __init__(self, intervals: Iterable[Interval]) -> None:
+        # Interval i is [_starts[i], _ends[i]), where an end of None is unbounded. The intervals are sorted, and
+        # intervals that overlap or touch are merged.
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
         for start, end in sorted(intervals, key=lambda keys: keys.start):
@@ -62,7 +64,7 @@ class KeySet:
         end = self._ends[index - 1]
         if not range_end:
             return end is None or key < end
-        if range_end == b"\0":
+        if range_end == b"\0":  # all keys from `key` on
             return end is None
         if range_end < key:
             return False
@@ -77,6 +79,7 @@ class KeySet:
 
     def covers_all(self, keys: Sequence[bytes]) -> bool:
         """Return whether the set contains all `keys`. At least one key must be given."""
+        # If one interval spans all the keys, a single lookup is enough.
         return self.covers(min(keys), max(keys) + b"\0") or all(map(self.covers, keys))
 
 
@@ -112,6 +115,7 @@ class Permissions:
         return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
 
     def _grants(self, access: Access) -> bool:
+        """Return whether the user has the read and write permissions that `access` asks for."""
         if access.writes and not self.writable.covers(access.key, access.range_end):
             return False
         return not access.reads or self.readable.covers(access.key, access.range_end)

@@ -1,7 +1,7 @@
 """Put batches: log entries that hold several puts, so that most of the cost of an entry is paid only once.
 
 A put batch is equivalent to one entry per put, with consecutive sequence numbers. The API merges the puts that arrive
-together, and kvclient sends its own already merged. The replica never regroups them.
+together, and kvclient merges its puts before it sends them. The replica never regroups the puts of an entry.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,6 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse
 
 from kvstore.state.results import CommandResult, PutBatchResult, Result
 
+# The options with which a put needs its key's previous state. A put batch has no fields for them.
 _options = attrgetter("prev_kv", "ignore_value", "ignore_lease")
 
 
@@ -46,7 +47,8 @@ def split_entry(entry: Entry) -> Iterator[Entry]:
     for index, (key, value) in enumerate(zip(puts.keys, puts.values, strict=True)):
         yield Entry(
             session=entry.session,
-            sequence=min(entry.sequence + index, 2**64 - 1),  # must fit the field; applying rejects it anyway
+            # The cap makes the number fit its 64-bit field. So high a sequence is rejected when it is applied.
+            sequence=min(entry.sequence + index, 2**64 - 1),
             acknowledged_below=0 if index else entry.acknowledged_below,
             principal=entry.principal,
             put=PutRequest(key=key, value=value, lease=puts.leases[index] if puts.leases else 0),
@@ -54,7 +56,7 @@ def split_entry(entry: Entry) -> Iterator[Entry]:
 
 
 def split_result(result: Result, requests: int) -> list[CommandResult]:
-    """Return one result per request of an entry. A rejection of the whole entry applies to each."""
+    """Return one result per request of an entry. If the whole entry was rejected, each request gets that rejection."""
     if not isinstance(result, PutBatchResult):
         return [result] * requests
     results: list[CommandResult] = []

@@ -1,10 +1,11 @@
-"""The reading interface of the store: its position, its size and its contents.
+"""`StoreReader`, the reading interface of the store: its keys, history, sizes and applied position.
 
-Reads are local: for a linearizable read, the caller first waits for the read index to be applied. They are allowed in
-every phase of the store. They see every applied command, committed to SQLite or not, and never a partly applied one.
+Reads are local: for a linearizable read, the caller first waits for the read index to be applied. Reads are allowed at
+any time, even during a slot or a checkpoint. They see every applied command, committed to SQLite or not, and never a
+partly applied command.
 
-Methods named `*_in_steps` are `Resumable`. They raise `ReadInterruptedBySnapshot` if a snapshot replaces the database
-meanwhile.
+Methods named `*_in_steps` are generators that can be paused (`Resumable`). They raise `ReadInterruptedBySnapshot` if a
+snapshot replaces the database during a pause.
 """
 
 import sqlite3
@@ -62,6 +63,7 @@ class StoreReader:
         self._row_observer: Callable[[bytes, int], None] | None = None
 
     def _load_parts(self, database: Database, index: KeyIndex | None, scattered_writes: ScatteredWrites) -> None:
+        """Build all parts of the state from `database`. If `index` is None, rebuild the key index from the rows."""
         self._database = database
         self._connection = database.connection
         progress = read_progress(self._connection)
@@ -71,8 +73,8 @@ class StoreReader:
 
         if index is None:
             index = load_key_index(self._rows.all_keys_and_headers())
-            granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
-            if not granted.issuperset(index.lease_ids()):
+            granted_ids = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
+            if not granted_ids.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
         index.detached_leases.clear()  # these leases lost their keys in the history, not in a new command
         self.key_index = index
@@ -160,7 +162,7 @@ class StoreReader:
         return self._gc.has_garbage
 
     def size_bytes(self) -> int:
-        """Return the size of the database with all that has been applied, including free pages but not the WAL."""
+        """Flush the buffered writes, and return the size of the database, including free pages but not the WAL."""
         with self._database.translated_errors():
             self._rows.flush()
             self._leases.flush()
@@ -171,7 +173,7 @@ class StoreReader:
         return self.size_bytes() - self._database.free_bytes()
 
     def live_bytes(self) -> int:
-        """Return the size of the rows of the current keys and leases. One page stands for all other tables."""
+        """Return the size of the rows of the current keys and leases, plus one page for all other tables."""
         return self.key_index.live_bytes + self._leases.count * ROW_OVERHEAD_BYTES + PAGE_BYTES
 
     def history_bytes(self) -> int:
@@ -212,17 +214,17 @@ class StoreReader:
 
         With `as_records`, each value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
         """
-        found = []
+        rows = []
         try:
             for key in keys:
                 row = self._keyspace.get(key, as_record=as_records)
-                found.append(row)
+                rows.append(row)
                 bytes_max -= len(row[0])
                 if bytes_max < 0:
                     break
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
-        return found
+        return rows
 
     def range(self, request: RangeRequest) -> RangeResponse:
         """Run `range_in_steps` to its end without pausing."""
@@ -259,6 +261,7 @@ class StoreReader:
         return scan.fill(RangeResponse())
 
     def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Resumable[RangeScan]:
+        """Validate and run a range read, and return the finished scan."""
         check_range(request)
         scan = RangeScan(self._keyspace, request, current_revision=self.revision, bytes_max=bytes_max)
         yield from scan.run(with_count=bytes_max is None)
@@ -317,10 +320,11 @@ class StoreReader:
                 yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
         except LimitExceeded:
             raise
-        except RequestRejected:  # it may succeed after the writes that are ahead of it, at an unknown cost
+        except RequestRejected:  # the request may succeed after the writes that are ahead of it, at an unknown cost
             return parsed.total, 0, RESPONSE_BYTES_MAX
 
-        size_bytes = read_bytes_bound(self.key_index, parsed)  # those writes may also make it take other branches
+        # Writes that are applied before the request may make it take other branches, so consider all branches.
+        size_bytes = read_bytes_bound(self.key_index, parsed)
         keys = yield from self._read(scanned_keys_bound(self.key_index, parsed))
         return parsed.total, keys, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
 
@@ -331,7 +335,10 @@ class StoreReader:
         return self._keyspace.pin(revision)
 
     def observe_rows(self, observer: Callable[[bytes, int], None]) -> None:
-        """Call `observer`, in place of any earlier one, with the key and id of each new row before it can be read."""
+        """Have `observer` called with the key and id of each new row, before the row can be read.
+
+        There is only one observer, so this replaces any earlier observer.
+        """
         self._row_observer = observer
         self._rows.observer = observer
 
@@ -376,11 +383,11 @@ class StoreReader:
         """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs."""
         with self._database.translated_errors():
             self._rows.flush()
-            derived = load_key_index(self._rows.all_keys_and_headers())
-        if derived != self.key_index:
+            rebuilt_index = load_key_index(self._rows.all_keys_and_headers())
+        if rebuilt_index != self.key_index:
             raise StateCorrupt("the key index does not match the revisions table")
 
-    # Leases, permissions, sessions and what recovery needs
+    # Leases, permissions, sessions and recovery
 
     def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
         """List a lease's keys, sorted, as of the revision at which the work starts."""

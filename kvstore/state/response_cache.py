@@ -1,4 +1,8 @@
-"""The size and the stored form of the responses that are cached for retried writes."""
+"""The size and the stored form of the responses that `kvstore.state.retry_sessions` caches for retried writes.
+
+Most responses take one row of the `responses` table (`encode_result`). The response to a put without `prev_kv` is just
+a revision, so `PutRevisions` stores those responses more compactly.
+"""
 
 import struct
 from bisect import bisect_right
@@ -87,7 +91,10 @@ def _pair_size(kv: KeyValue) -> int:
 
 
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
-    """Encode a result as the (kind, number, body) columns of the response cache. `kind` says what the others hold."""
+    """Encode a result as the (kind, number, body) columns of the response cache.
+
+    `kind` names the result's type, and so determines the meaning of `number` and `body`.
+    """
     match result:
         case Message():
             return MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
@@ -124,8 +131,9 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
 
 
 def _decode_rejection(code: Code, message: str, *, outcome_unknown: bool) -> Rejection:
+    """Rebuild a cached rejection, inferring its `reason` from its code and message."""
     # The cache is part of the hashed state, and has no column for the reason. `LimitExceeded` is the only rejection
-    # with a reason, and shares its code only with `NoSpace`, whose text is etcd's.
+    # with a reason. The only other rejection with the same code is `NoSpace`, whose message is fixed by etcd.
     is_too_expensive = code is LimitExceeded.code and message != NoSpace.message
     reason = LimitExceeded.details.reason if is_too_expensive else ""
     return Rejection(code, message, outcome_unknown=outcome_unknown, reason=reason)
@@ -138,7 +146,8 @@ _Span = tuple[int, int, int]
 class PutRevisions:
     """A run-length encoded map from the sequence numbers of puts to their revisions.
 
-    Puts that are sent together get consecutive sequence numbers and revisions, so they need only one span.
+    Puts that are sent together get consecutive sequence numbers and revisions, so they need only one span. For example,
+    the span (5, 100, 3) says that the puts 5, 6 and 7 created the revisions 100, 101 and 102.
     """
 
     __slots__ = ("_spans",)
@@ -151,7 +160,7 @@ class PutRevisions:
         spans = self._spans
         is_newest = spans and spans[-1][0] < sequence
         index = len(spans) if is_newest else bisect_right(spans, (sequence,))
-        if index:
+        if index:  # extend the preceding span if the new puts continue it
             first_sequence, first_revision, count = spans[index - 1]
             if first_sequence + count == sequence and first_revision + count == revision:
                 spans[index - 1] = (first_sequence, first_revision, count + length)
@@ -163,22 +172,22 @@ class PutRevisions:
         index = bisect_right(self._spans, (sequence + 1,)) - 1
         if index < 0:
             return None
-        first, revision, length = self._spans[index]
-        return revision + sequence - first if sequence < first + length else None
+        first_sequence, revision, length = self._spans[index]
+        return revision + sequence - first_sequence if sequence < first_sequence + length else None
 
     def discard_through(self, last_sequence: int) -> None:
         """Discard the puts with sequence numbers up to and including `last_sequence`."""
         spans = self._spans
-        count = 0
+        discarded_spans = 0
         for sequence, revision, length in spans:
             overlap = last_sequence + 1 - sequence
             if overlap <= 0:
                 break
             if overlap < length:
-                spans[count] = (sequence + overlap, revision + overlap, length - overlap)
+                spans[discarded_spans] = (sequence + overlap, revision + overlap, length - overlap)
                 break
-            count += 1
-        del spans[:count]
+            discarded_spans += 1
+        del spans[:discarded_spans]
 
     def pack(self) -> bytes:
         """Encode each span as three little-endian 64-bit integers."""

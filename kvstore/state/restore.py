@@ -7,9 +7,11 @@ To check this, they compare a description of the backup (`origin`) at cluster bo
 Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
 and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
 the first revision is the time of cluster bootstrap, counted from 2026 at 100,000 revisions per second. No cluster keeps
-up that rate, so all earlier clusters have lower revisions. Until 2057 the result has at most 14 digits, all that
-lua-cjson prints. Nodes are restored separately and only agree on that time when they first connect, so the default
-bump happens at the first start, in `bump_revision_after_restore`.
+up that rate, so all earlier clusters have lower revisions. Until 2057 the result has at most 14 digits, which is the
+most that the JSON library lua-cjson prints.
+
+Nodes are restored separately, and agree on the time of bootstrap only when they first connect. The default bump
+therefore happens at the first start, in `bump_revision_after_restore`.
 """
 
 import sqlite3
@@ -23,14 +25,16 @@ from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX, TRANSIENT_ROW
 from kvstore.state.store import Store
 from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 
-_RESTORED_FROM = "restored_from"
-_EPOCH_ROW = "revision_epoch_ms"
+# Names of rows in the `meta` table.
+_RESTORED_FROM = "restored_from"  # holds the description of the backup
+_EPOCH_ROW = "revision_epoch_ms"  # holds the time from which revisions are counted
+
 _EPOCH_MS = 1_767_225_600_000  # 2026-01-01 00:00 UTC
 _REVISIONS_PER_MS = 100
 _UNIX_TIME_MIN_US = 10**15
 """An imported revision this high is taken for a Unix time in microseconds, and a restore keeps that scale."""
 _FALLBACK_BUMP = 1_000_000_000
-"""The least that is added to a revision which is ahead of the clock. The value is from etcd's documentation."""
+"""The minimum bump for a revision that is ahead of the clock. The value is from etcd's documentation."""
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
 
 
@@ -46,8 +50,8 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  the table names are constants
     # The `meta` table holds named values. Delete those that belong to the old cluster or to an earlier restore.
-    sessions = (f"{SESSION_TOKEN_ROW_PREFIX}*", f"{TRANSIENT_ROW_PREFIX}*")
-    for pattern in (*sessions, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, BUMP_PENDING_ROW):
+    session_patterns = (f"{SESSION_TOKEN_ROW_PREFIX}*", f"{TRANSIENT_ROW_PREFIX}*")
+    for pattern in (*session_patterns, AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, UNLOGGED_ROWS_GLOB, BUMP_PENDING_ROW):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
 
     progress = read_progress(connection)
@@ -79,14 +83,14 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
         return
 
     epoch_ms = int(read_meta_value(connection, _EPOCH_ROW))
-    by_clock = (bootstrap_time_ms - epoch_ms) * _REVISIONS_PER_MS
+    clock_revision = (bootstrap_time_ms - epoch_ms) * _REVISIONS_PER_MS
     bootstrap_time_us = bootstrap_time_ms * 1000
-    if store.revision < by_clock:
-        revision = by_clock
+    if store.revision < clock_revision:
+        revision = clock_revision
     elif _UNIX_TIME_MIN_US <= store.revision < bootstrap_time_us:
         revision = bootstrap_time_us
     else:
-        revision = store.revision + max(by_clock, _FALLBACK_BUMP)
+        revision = store.revision + max(clock_revision, _FALLBACK_BUMP)
     store.bump_revision_to(revision)
 
 

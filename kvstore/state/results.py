@@ -62,7 +62,7 @@ class Rejection:
     outcome_unknown: bool = False
     """The request may have been applied, but its response is unavailable."""
     reason: str = ""
-    """A `Reason`, if the error has one."""
+    """The machine-readable `kvproto.status.Reason` of the error, or "" if it has none."""
 
     @classmethod
     def from_error(cls, error: ApiError) -> "Rejection":
@@ -108,7 +108,11 @@ Response = (
     | RetrySessionsExpired
     | MemberPublished
 )
+"""The result of a request that succeeded."""
+
 CommandResult = Response | Rejection
 """The result of a single request."""
 
 Result = CommandResult | PutBatchResult
+"""The result of a log entry, which holds either one request or a put batch.
+"""

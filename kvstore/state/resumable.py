@@ -1,8 +1,9 @@
 """Resumable work, which lets slow writes and reads share one thread with heartbeats, votes and lease renewals.
 
-An operation whose duration depends on the stored data is a generator. It yields the cost of what it has just done and
-returns its result. The caller adds up the costs and suspends the generator when its budget for one event loop iteration
-is spent. Where an operation is suspended never affects its result, so replicas may use different budgets.
+An operation whose duration depends on the stored data is a generator. It yields the cost of each step, and finally
+returns its result. The caller adds up the costs, and suspends the generator once the budget for one event loop
+iteration is spent. The points at which an operation is suspended never affect its result, so replicas may use different
+budgets.
 
 One *work unit* is about the cost of writing one small row, roughly 10 microseconds, so counts of cheaper operations are
 divided by a constant. A generator must not keep an SQLite cursor open across a `yield`, because other code uses the
@@ -16,6 +17,8 @@ from typing import Final, TypeAlias, TypeVar
 T = TypeVar("T")
 
 Resumable: TypeAlias = Generator[int, None, T]
+"""An operation that yields the work units of each step, and returns a `T`.
+"""
 
 BYTES_PER_WORK_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
@@ -31,7 +34,7 @@ WORK_PER_ITERATION: Final = 512
 
 
 def with_cost(work: Resumable[T]) -> Resumable[tuple[int, T]]:
-    """Run `work`, and return the sum of its work units and its result."""
+    """Run `work`, passing on each of its pauses, and return (total work units, result)."""
     units = 0
     with closing(work):
         try:

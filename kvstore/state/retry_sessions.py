@@ -5,8 +5,8 @@ gets the cached response. Requests can travel through different nodes and arrive
 Ongaro's Raft dissertation.
 
 A session caches only the responses above the sequence number `evicted_through`. That number rises when the client
-acknowledges responses and when the cache exceeds its count or size limit. A request at or below it is rejected, and its
-client cannot tell whether it was applied. A request above it without a cached response is new.
+acknowledges responses and when the cache exceeds its count or size limit. A request at or below `evicted_through` is
+rejected, and the client cannot tell whether the request was applied. A later request without a cached response is new.
 
 Sessions are evicted in LRU order at `StateLimits.sessions_max`, and expired by a command from the leader. These
 decisions are made after each command and never depend on encoded sizes, so replicas agree however they group slots into
@@ -62,8 +62,8 @@ SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, n
 TRANSIENT_ROW_PREFIX = "transient_session/"
 """Prefix of the `meta` rows that mark sessions as transient. The value is the session's id."""
 
-_INTEGER_MAX = 2**63 - 1
-_UNFLUSHED_BYTES_MAX = 8 << 20
+_INTEGER_MAX = 2**63 - 1  # SQLite's largest integer, and so the highest sequence number
+_UNFLUSHED_BYTES_MAX = 8 << 20  # buffered responses are written to SQLite beyond this logical size
 
 _BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
 _EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
@@ -74,9 +74,9 @@ _DROP_SESSION = "DELETE FROM retry_sessions WHERE id = ?"
 def result_query(retry: Entry) -> Entry:
     """Return an entry that fetches the cached result of a retried write whose sender now lacks permission.
 
-    The first attempt may have been permitted and may still be on its way, so the query must go through the log (Exactly
-    once). The entry carries none of the write's data. If no result is cached, the entry is denied: its command names
-    the empty key, which no role can permit.
+    The first attempt may have been permitted and may still be on its way, so the query must go through the log. The
+    entry carries none of the write's data. If no result is cached, the entry is denied: its command names the empty
+    key, which no role can permit. See the invariant *Exactly once* in `docs/internals/protocol.md`.
     """
     return Entry(session=retry.session, sequence=retry.sequence, delete_range={})
 
@@ -85,9 +85,9 @@ def result_query(retry: Entry) -> Entry:
 class _Session:
     id: int
     last_slot: int  # the slot in which the session was last used
-    highest_sequence: int = 0
-    evicted_through: int = 0
-    puts: PutRevisions = field(default_factory=PutRevisions)
+    highest_sequence: int = 0  # the highest sequence number whose result has been recorded
+    evicted_through: int = 0  # the responses up to and including this sequence number are gone
+    puts: PutRevisions = field(default_factory=PutRevisions)  # the responses to puts without `prev_kv`
     sizes: list[tuple[int, int]] = field(default_factory=list)  # sorted (sequence, logical size), for sizes above 0
     cached_bytes: int = 0  # sum of the sizes
 
@@ -125,6 +125,7 @@ class RetrySessions:
         marks = META.read(connection, "WHERE name GLOB ?", f"{TRANSIENT_ROW_PREFIX}*")
         self._transient = {int(id_) for _, id_ in marks}
 
+        # The changes that the next `flush` writes to SQLite.
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
         # Results are encoded immediately, because the API later fills their headers with node-specific values.
@@ -133,7 +134,11 @@ class RetrySessions:
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def open(self, slot: int, request: OpenRetrySession) -> RetrySessionOpened:
-        """Open a session with a fresh id. At the limit for its kind, evict the least recently used of that kind."""
+        """Open a session with a fresh id.
+
+        Transient and ordinary sessions have separate limits. At the limit, the least recently used session of the same
+        kind is evicted. If `request.replaces` names a transient session, that session is dropped first.
+        """
         if request.replaces in self._transient:
             self._drop(self._sessions[request.replaces])
         if request.is_transient:
@@ -201,6 +206,7 @@ class RetrySessions:
         return self._cached_result(session, sequence)
 
     def _cached_result(self, session: _Session, sequence: int) -> CommandResult | None:
+        """Look for a result among the session's puts, then in the buffer, then in SQLite. Return None if absent."""
         revision = session.puts.get(sequence)
         if revision is not None:
             response = PutResponse()
@@ -257,13 +263,13 @@ class RetrySessions:
 
     def _evict_large_responses(self) -> None:
         """Keep the large responses of the most recently used sessions, up to `RESPONSE_CACHE_BYTES_MAX` in total."""
-        large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
-        total = 0
-        for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
+        large_sessions = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
+        total_bytes = 0
+        for session in sorted(large_sessions, key=lambda session: (session.last_slot, session.id), reverse=True):
             # A response above `RESPONSE_BYTES_MAX` may have been replaced by an error, whose logical size is exactly
             # that limit. Capping the size here leads to the same evictions whether or not it was replaced.
-            total += min(session.cached_bytes, RESPONSE_BYTES_MAX)
-            if total > RESPONSE_CACHE_BYTES_MAX:
+            total_bytes += min(session.cached_bytes, RESPONSE_BYTES_MAX)
+            if total_bytes > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
                 self._evict_responses(session)
                 self._changed[session.id] = session
@@ -276,9 +282,11 @@ class RetrySessions:
         self._on_responses_cached(session, sequence, len(revisions))
 
     def _touch(self, session: _Session, sequence: int, slot: int, acknowledged_below: int) -> None:
+        """Mark the session as used in `slot`, and evict the responses that the client has acknowledged."""
         self._changed[session.id] = session
         if session.last_slot != slot:
             session.last_slot = slot
+            # Move the session to the end of the LRU order.
             self._sessions[session.id] = self._sessions.pop(session.id)
         if acknowledged_below > session.evicted_through + 1:  # an eviction cannot be undone
             session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
@@ -289,6 +297,7 @@ class RetrySessions:
             session.cached_bytes -= size
 
     def _on_responses_cached(self, session: _Session, sequence: int, count: int) -> None:
+        """Add `count` new responses, numbered from `sequence`, to the state hash, and enforce the session's limits."""
         self._hash.add_cached_responses(session.id, sequence, count)
         newest = sequence + count - 1
         if newest > session.highest_sequence:
@@ -312,7 +321,10 @@ class RetrySessions:
             session.evicted_through = max(session.evicted_through, sequence)
 
     def _least_recently_used(self, *, is_transient: bool) -> _Session:
-        """Choose by (last_slot, id), because the order of use within a slot does not survive a restart."""
+        """Return the least recently used session of one kind.
+
+        Ties within a slot are broken by id, because the order of use within a slot does not survive a restart.
+        """
         of_kind = (session for id_, session in self._sessions.items() if (id_ in self._transient) == is_transient)
         _, candidates = next(groupby(of_kind, key=lambda session: session.last_slot))
         return min(candidates, key=lambda session: session.id)

@@ -1,4 +1,6 @@
-"""How much each command counts against the storage quota. `kvstore.state.alarms` rejects commands that do not fit.
+"""Estimates how many bytes each command counts against the storage quota.
+
+`kvstore.state.alarms` uses the estimates to reject the commands that do not fit.
 
 Deletes count as nothing, so that they can always make room. The estimates decide the outcome of commands, so they must
 never change.
@@ -15,7 +17,9 @@ from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.base import NewRow
 from kvstore.state.operations.increment import new_rows_of_increment
 
-_ROW_CHARGE_BYTES: Final = 160  # more than the `ROW_OVERHEAD_BYTES` that a written row counts, so what is admitted fits
+# The charge for a row, besides its key and value. It exceeds the `ROW_OVERHEAD_BYTES` that the row counts once it is
+# written, so an admitted command does fit.
+_ROW_CHARGE_BYTES: Final = 160
 
 
 def added_bytes(entry: Entry, index: KeyIndex) -> int:
@@ -71,9 +75,9 @@ def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
 
 
 def drop_values(entry: Entry) -> None:
-    """Clear the values of a command that is certain to be rejected if there is no room.
+    """Clear the values of the puts in `entry`, for a command that is certain to be rejected for lack of space.
 
-    The command still counts against the quota without its values, so it is still rejected.
+    The command's rows and keys still count against the quota, so the command is still rejected.
     """
     match entry.WhichOneof("command"):
         case "put":

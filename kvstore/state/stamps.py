@@ -1,10 +1,12 @@
 """Stamps: when each change of a key was made, and by whom.
 
-The time comes from the log: the leader writes it into each batch (see `ClusterClock`). It never
-decreases with the revision, so the revision for a time is found by bisection.
+Each *row* of the history (one change of a key) stores a stamp. The time comes from the log: the leader writes it into
+each batch (see `ClusterClock`). A later revision never has an earlier time, so the revision for a time is found by
+bisection.
 
-If most clocks were once far ahead, that rule alone would stop the time for years. A leader that detects this orders a
-*reset*. Rows never change, so the reset is recorded separately, and caps the times of all earlier rows on reading.
+If most clocks were once far ahead, never going back would freeze the time in the stamps for years. A leader that
+detects this orders a *reset* to the correct time. Rows never change, so the reset is recorded separately. When an
+earlier row is read, its time is capped at the time of the reset.
 """
 
 from bisect import bisect_left
@@ -21,7 +23,7 @@ from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
-# An author is a user's id or one of these.
+# An author is a user's id, or one of these values for a change that no user made. `CAUSES` has their display names.
 NO_AUTHOR: Final = 0
 LEASE_EXPIRY: Final = -1
 IMPORT: Final = -2
@@ -32,7 +34,7 @@ _TIME_MAX_MS: Final = 253_402_300_799_000  # the end of the year 9999, beyond wh
 
 
 class Stamp(NamedTuple):
-    """A change's Unix time, or 0 if it is unknown, and its author, who is "" without authentication."""
+    """A change's Unix time and its author's name. The time is 0 if unknown; the name is "" without authentication."""
 
     time_ms: int = 0
     author: str = ""
@@ -63,12 +65,14 @@ class Stamps:
         self.time_ms = time_ms
 
     def _capped(self, revision: int, time_ms: int) -> int:
+        """Return the stored `time_ms` of `revision`, capped by the first reset at or after that revision."""
         index = bisect_left(self._resets, (revision,))
         if index == len(self._resets):
             return time_ms
         return min(time_ms, self._resets[index].time_ms)
 
     def _read(self, row: int) -> _RowStamp:
+        """Return the revision, the capped time and the author id of the row with the id `row`."""
         time_ms, author = self._keyspace.rows.stamp(row)
         revision = self._header(row).revision
         return _RowStamp(revision, self._capped(revision, time_ms), author)
@@ -83,7 +87,7 @@ class Stamps:
         raise StateCorrupt(f"author {author} is missing")
 
     def _first_readable_row(self) -> int:
-        """Return the id from which on no row is garbage."""
+        """Return the id of the first row at or after the compacted revision. No row from there on is garbage."""
         keyspace = self._keyspace
         start = keyspace.first_row_id_after(keyspace.compacted_revision - 1)
         # If the rows just before the compacted revision have been collected, `start` is the first id of that gap.
@@ -105,6 +109,7 @@ class Stamps:
         keyspace = self._keyspace
         with self._database.translated_errors():
             rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
+            # Count the rows that were written at or before `time_ms`.
             count = bisect_left(rows, True, key=lambda row: self._read(row).time_ms > time_ms)
             if count:
                 return self._read(rows[count - 1]).revision
@@ -115,7 +120,7 @@ class Stamps:
         keyspace = self._keyspace
         compacted = keyspace.compacted_revision
         first_row = self._first_readable_row()
-        found: dict[tuple[bytes, int], Stamp] = {}
+        stamps: dict[tuple[bytes, int], Stamp] = {}
         last_key = None
         header = None
         with keyspace.pin(compacted):
@@ -132,18 +137,23 @@ class Stamps:
                     is_garbage = not header.version and revision < compacted
                     if not is_garbage:
                         _, time_ms, author = self._read(header.row)
-                        found[key, revision] = Stamp(time_ms, self._name(author))
+                        stamps[key, revision] = Stamp(time_ms, self._name(author))
                 yield 4
-        return [found.get(change, Stamp()) for change in changes]
+        return [stamps.get(change, Stamp()) for change in changes]
 
     def _step_back(self, header: RowHeader, revision: int, *, first_row: int, compacted: int) -> RowHeader | None:
-        """Return an earlier row of the same key on the way to `revision`, or None if any earlier row is garbage."""
+        """Return the header of an earlier row of the same key, one step closer to `revision`.
+
+        The step follows the row's skip link unless that leads too far. Return None if the key has no earlier row that
+        is still readable. `first_row` is `_first_readable_row`, and `compacted` is the compacted revision.
+        """
         if header.skip_link >= first_row:
-            skipped = self._header(header.skip_link)
-            if skipped.revision >= revision:
-                return skipped
+            skip_target = self._header(header.skip_link)
+            if skip_target.revision >= revision:
+                return skip_target
         if header.revision <= compacted:
             return None
+        # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
         if header.version == 1 and header.previous < first_row:
             return None
         return self._header(header.previous)
@@ -175,6 +185,7 @@ class Stamper(Stamps):
             self._keyspace.rows.set_stamp(self.time_ms, author)
 
     def _reset(self, time_ms: int) -> None:
+        """Set the time back to `time_ms`, and record a reset. It supersedes all resets to the same or a later time."""
         self.time_ms = time_ms
         revision = self._keyspace.revision
         self._resets = [reset for reset in self._resets if reset.time_ms < time_ms]

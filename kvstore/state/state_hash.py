@@ -16,8 +16,8 @@ DIGEST_SIZE = 16  # bytes
 EMPTY_DIGEST = bytes(DIGEST_SIZE)
 
 _EVENT = struct.Struct("<BB")  # tag, number of fields
-_INTEGER = struct.Struct("<BQ")
-_BYTES = struct.Struct("<BQ")
+_INTEGER = struct.Struct("<BQ")  # tag, value
+_BYTES = struct.Struct("<BQ")  # tag, length; the bytes follow
 _RESPONSES = struct.Struct("<BQQQ")  # tag, session, first sequence, count
 
 _INTEGER_MODULUS = 2**64  # negative integers are hashed in two's complement
@@ -26,6 +26,7 @@ _EVENT_TAG = 1
 _INTEGER_TAG = 2
 _BYTES_TAG = 3
 _RESPONSES_TAG = 4
+# The encoding of the event "time" up to its value: two fields, the first of which is the four bytes of the kind.
 _TIME_EVENT = _EVENT.pack(_EVENT_TAG, 2) + _BYTES.pack(_BYTES_TAG, 4) + b"time"
 
 
@@ -35,12 +36,12 @@ class StateHash:
     def __init__(self, digest: bytes) -> None:
         assert len(digest) == DIGEST_SIZE, f"a digest has {DIGEST_SIZE} bytes, not {len(digest)}"
         self.digest = digest
-        self._effects = xxh3_128()
+        self._effects = xxh3_128()  # the hash of the current slot's effects
         self.add_rows = self._effects.update
         """Add rows of the `revisions` table, given their concatenated record checksums."""
 
     def add_time(self, time_ms: int) -> None:
-        """Do the same as `add_event("time", time_ms)`, which every batch needs, in a fraction of the time."""
+        """Add a batch's time. This equals `add_event("time", time_ms)` but is much faster, and every batch needs it."""
         self._effects.update(_TIME_EVENT + _INTEGER.pack(_INTEGER_TAG, time_ms))
 
     def add_cached_responses(self, session: int, sequence: int, count: int) -> None:

@@ -3,29 +3,32 @@
 The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
 same state hash, a running digest of all changes.
 
-Whoever opens the database holds the `Store`, as do the node and the replica. Their parts get one interface each:
+The code that opens the database holds the whole `Store`, as do the node and the replica. Each of their components gets
+only the interface that it needs:
 
-- `StoreReader`, in `kvstore.state.reader`, reads.
+- `StoreReader`, in `kvstore.state.reader`, only reads.
 - `StoreMaintainer` also commits, checkpoints and deletes rows. None of that changes a key or the state hash.
 - `StoreApplier` applies slots.
 
-Slots accumulate in one SQLite transaction, so a crash never leaves part of one in the database. Commits can be
-infrequent, because the slots lost in a crash are replayed from the log. `_TRANSITIONS` says what may happen when.
+Slots accumulate in one SQLite transaction, so a crash never leaves part of a slot in the database. Commits can be
+infrequent, because the slots lost in a crash are replayed from the log. The store is always in one `Phase`, and
+`_TRANSITIONS` lists the actions that each phase allows.
 
 Each change of a key is a row of the table `revisions`. A row is deleted in four steps:
 
-1. *A put or a delete supersedes it* (`apply_in_steps`). Both only add a row, which for a delete is a *tombstone*. The
-   old row still serves reads and watches of earlier revisions.
-2. *A compaction makes it unreadable* (`apply_in_steps` again), if the superseding row is at or before the compacted
-   revision. A tombstone goes with the first compaction after its own revision. A compaction only records the revision,
-   in the same slot on every node. A client asks for it, or the leader does (`kvstore.replica.storage.compaction`).
-3. *Garbage collection deletes it* (`collect_garbage`), on each node at its own pace. It waits for reads that still need
-   the row (`pin`), and if it can, for a snapshot that is being sent (`pause_garbage_collection`). Clients can hurry it
-   with a physical compaction or a defragmentation. Within a slot, only a command that has to skip very many compacted
-   tombstones collects some (`kvstore.state.cost_budget`).
-4. *A commit makes that final*: the next `commit_to_sqlite`, or the collection's own if no slot is uncommitted. Until
-   then other connections see the row, and a crash brings it back to be collected again. After a power loss, that holds
-   until the next checkpoint.
+1. *A put or a delete supersedes the row* (`apply_in_steps`). Both only add a row, which for a delete is a *tombstone*.
+   The old row still serves reads and watches of earlier revisions.
+2. *A compaction makes the row unreadable* (`apply_in_steps` again), if the superseding row is at or before the
+   compacted revision. A tombstone becomes unreadable with the first compaction after its own revision. A compaction
+   only records the revision, in the same slot on every node. Either a client or the leader requests the compaction
+   (`kvstore.replica.storage.compaction`).
+3. *Garbage collection deletes the row* (`collect_garbage`), on each node at its own pace. Collection waits for reads
+   that still need the row (`pin`). If possible, it also waits while a snapshot is sent (`pause_garbage_collection`).
+   Clients can speed up collection with a physical compaction or a defragmentation. Nothing is collected within a slot,
+   unless a command has to skip very many compacted tombstones (`kvstore.state.cost_budget`).
+4. *A commit makes the deletion final.* That is the next `commit_to_sqlite` or, if all slots are committed, a commit by
+   `collect_garbage` itself. Until then other connections see the row, and a crash brings the row back to be collected
+   again. A power loss can bring the row back until the next checkpoint.
 
 New rows reuse the space. The file shrinks only at a checkpoint that follows a `vacuum`.
 """
@@ -68,7 +71,7 @@ from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 
 class Phase(StrEnum):
-    """What the store's connection is doing. It can be read, and closed, in every phase."""
+    """The state of the store's SQLite connection. The store can be read, and closed, in every phase."""
 
     COMMITTED = "committed"
     """No SQLite transaction is open, so other connections see all that was applied."""
@@ -77,7 +80,7 @@ class Phase(StrEnum):
     IN_SLOT = "in a slot"
     """A slot is partly applied. Its work is paused between iterations of the node's loop, or has failed for good."""
     CHECKPOINTING = "checkpointing"
-    """All is committed, and another thread is copying SQLite's WAL into the file. Nothing may be written."""
+    """Everything is committed, and another thread is copying SQLite's WAL into the file. Nothing may be written."""
 
 
 class Event(StrEnum):
@@ -113,7 +116,7 @@ _TRANSITIONS: Final = {
     Phase.CHECKPOINTING: {
         Event.END_CHECKPOINT: Phase.COMMITTED,
         Event.COMMIT: Phase.CHECKPOINTING,  # there is nothing to commit, so a backup or a shutdown need not wait
-        Event.LOAD: Phase.CHECKPOINTING,  # `close` has waited for the job, but its end is still to be reported
+        Event.LOAD: Phase.CHECKPOINTING,  # `close` has waited for the checkpoint, but `end_checkpoint` is still to come
     },
 }
 """The phase that follows each legal event. Any other event is a bug in the caller, who must look at `phase` first."""
@@ -145,8 +148,9 @@ class StoreMaintainer(StoreReader):
         phase: The current `Phase`. Only the store changes it.
         sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
         durable_end: `applied_end` as of the last checkpoint. Earlier slots survive a power loss.
-        scattered_writes: Counts the pages that garbage collection and vacuuming have dirtied, which stop at its limit
-            so as not to hold up a slow disk. Whoever sets the limit must clear the count.
+        scattered_writes: Counts the disk writes that garbage collection and vacuuming have caused. Both stop when the
+            count reaches its limit, so as not to hold up a slow disk. A caller that sets the limit must also clear the
+            count.
     """
 
     def __init__(self, limits: StateLimits, timers: StageTimers) -> None:
@@ -155,10 +159,11 @@ class StoreMaintainer(StoreReader):
         self.phase = Phase.COMMITTED
         self.durable_end = 0
         self.scattered_writes = ScatteredWrites()
-        self._checkpointer: Checkpointer | None = None
-        self._load_count = 0
+        self._checkpointer: Checkpointer | None = None  # None while SQLite checkpoints automatically
+        self._load_count = 0  # how often a database has been loaded; see `history_version`
 
     def _phase_after(self, event: Event) -> Phase:
+        """Return the phase that `event` leads to, without entering it. Raise the database's failure, if it has one."""
         if self._database.failure is not None:  # even a read can lose the transaction; see `Database.on_error`
             raise self._database.failure
         phase = _TRANSITIONS[self.phase].get(event)
@@ -248,7 +253,7 @@ class StoreMaintainer(StoreReader):
 
     @property
     def is_checkpoint_blocked(self) -> bool:
-        """Whether the last checkpoint left part of the WAL uncopied, and no other is running."""
+        """Whether the last checkpoint left part of the WAL uncopied, and no new checkpoint is running."""
         is_blocked = self._checkpointer is not None and self._checkpointer.is_blocked
         return is_blocked and self.phase is not Phase.CHECKPOINTING
 
@@ -267,9 +272,10 @@ class StoreMaintainer(StoreReader):
     # Deleting rows
 
     def collect_garbage(self, *, rows_max: int, ignore_pause: bool = False) -> bool:
-        """Examine up to `rows_max` rows and delete those that compaction made unreadable.
+        """Examine up to `rows_max` rows, and delete the rows that compaction made unreadable.
 
-        This and `vacuum` may be called in any phase, because clients ask for them. They delete only between slots.
+        Clients can request garbage collection and `vacuum` at any time, so both may be called in any phase. They do
+        nothing during a slot or a checkpoint.
 
         Args:
             ignore_pause: Collect even while a snapshot is sent, which a leader must do when it runs out of room.
@@ -296,7 +302,7 @@ class StoreMaintainer(StoreReader):
             return pages > 0
         with self._transaction():
             self._database.vacuum(min(pages, pages_max))
-        self.scattered_writes.count += min(pages, pages_max)  # each may move a page into a gap
+        self.scattered_writes.count += min(pages, pages_max)  # releasing a page may move another page into a gap
         return pages > pages_max
 
     @property
@@ -305,12 +311,12 @@ class StoreMaintainer(StoreReader):
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Join the transaction of the uncommitted slots. If there are none, run in a new one and commit it."""
-        joins = self.phase is Phase.UNCOMMITTED
+        """Run the `with` block in the open transaction. If no transaction is open, begin one and commit it."""
+        joins_open_transaction = self.phase is Phase.UNCOMMITTED
         self._begin_writing()
         with self._database.translated_errors():
             yield
-            if not joins:
+            if not joins_open_transaction:
                 write_progress(self._connection, self._progress_to_persist())
                 self._connection.execute("COMMIT")
                 self.phase = self._phase_after(Event.COMMIT)
@@ -325,7 +331,7 @@ class StoreMaintainer(StoreReader):
     def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
         """Ask that no row be deleted until `owner` resumes collection, or `used_pages_bytes` exceeds `size_bytes_max`.
 
-        Collection that cannot wait ends all pauses, so the owner must still watch `history_version`.
+        An urgent collection ends all pauses, so the owner must still check whether `history_version` has changed.
         """
         self._gc.pause(owner, size_bytes_max=size_bytes_max)
 
@@ -340,7 +346,7 @@ class StoreMaintainer(StoreReader):
 
     @property
     def history_version(self) -> tuple[int, int]:
-        """Rises whenever rows of the history may have been deleted or replaced."""
+        """A value that increases whenever rows of the history may have been deleted or replaced."""
         return self._load_count, self._gc.step_count
 
 
@@ -389,6 +395,7 @@ class Store(StoreMaintainer):
             self.disable_automatic_checkpoints()
 
     def _load(self, index: KeyIndex | None) -> None:
+        """Rebuild the in-memory state from the committed database, reusing the key index if `index` is given."""
         self._load_count += 1
         self._load_parts(self._database, index, self.scattered_writes)
         self._executor = Executor(

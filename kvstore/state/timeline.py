@@ -1,12 +1,14 @@
-"""The timeline: a compact identity of the applied slots, by which nodes can tell whether they decided the same ones.
+"""The timeline: a compact summary of the applied slots, by which nodes check that they decided the same values.
 
-Paxos guarantees that they did, unless an acceptor has forgotten votes, as after its directory was restored from an old
-copy. The state hash cannot settle the question when nodes connect, because it compares only states at the same slot.
+Paxos guarantees the same values unless an acceptor has forgotten votes, for example because its directory was restored
+from an old copy. The state hash cannot detect that when two nodes connect: state hashes are comparable only at the same
+slot, and one node may be ahead.
 
-A *run* is a longest series of consecutive slots whose batches one process proposed in one ballot, or which hold no
-batch. That process proposed one value per slot, so two nodes have applied the same values up to a slot if their runs
-start at the same slots with the same proposers. Each run's digest covers all runs before it, so one comparison is
-enough, however far apart the nodes are. Raft's log matching and Kafka's leader epochs rest on the same argument.
+A *run* is a maximal series of consecutive slots with the same *proposer*, which is one process in one ballot.
+Consecutive no-ops also form a run, as does a configuration. A proposer proposes only one value per slot. Two nodes have
+therefore applied the same values up to a slot if their runs start at the same slots with the same proposers. Each run's
+digest covers all runs before it, so one comparison is enough, however far apart the nodes are. Raft's log matching and
+Kafka's leader epochs rest on the same argument.
 """
 
 import sqlite3
@@ -20,20 +22,25 @@ from xxhash import xxh3_64_digest
 from kvstore.state.database.tables import RUNS
 
 RUNS_MAX: Final = 4096
-"""Older runs are forgotten. An election starts one or two, so only a node that has missed thousands is not compared."""
+"""The number of runs that a node keeps.
+
+An election starts one or two runs, so a peer can be compared unless it has missed thousands of elections.
+"""
 
 TAIL_RUNS_MAX: Final = 32
+"""The number of runs that a node sends to a peer.
+"""
 
 
 class Run(NamedTuple):
-    """A run, which lasts until the next one starts."""
+    """The start of a run, and a digest of this run and all earlier runs. A run lasts until the next run starts."""
 
     first_slot: int
     digest: bytes
 
 
 class TimelineTail(NamedTuple):
-    """What a node tells its peers: how far it has applied the log, and its newest runs, in order."""
+    """The part of its timeline that a node sends to peers: how far it has applied, and its newest runs, in order."""
 
     applied_end: int = 0
     runs: tuple[Run, ...] = ()
@@ -47,7 +54,7 @@ class Timeline:
         self._applied_end = applied_end
         rows = list(RUNS.read(connection, "ORDER BY first_slot"))
         self._runs = [Run(first_slot, digest) for first_slot, _, digest in rows]
-        self._proposer: str | None = rows[-1][1] if rows else None
+        self._proposer: str | None = rows[-1][1] if rows else None  # the proposer of the newest run
 
     def add_slot(self, slot: int, batch: CommandBatch | None, configuration: bytes | None) -> None:
         """Record an applied slot in the open transaction."""
@@ -62,8 +69,8 @@ class Timeline:
         if proposer == self._proposer:
             return
 
-        previous = self._runs[-1].digest if self._runs else b""
-        run = Run(slot, xxh3_64_digest(previous + proposer.encode(), slot))
+        previous_digest = self._runs[-1].digest if self._runs else b""
+        run = Run(slot, xxh3_64_digest(previous_digest + proposer.encode(), slot))
         self._proposer = proposer
         RUNS.write(self._connection, [(slot, proposer, run.digest)])
         self._runs.append(run)
@@ -81,17 +88,17 @@ class Timeline:
         return TimelineTail(self._applied_end, tuple(self._runs[-runs_max:]))
 
     def find_divergence(self, peer: TimelineTail) -> int | None:
-        """Return a slot at or before which a peer has applied another value than this node, or None if there is none.
+        """Return a slot by which the peer's history differs from this node's, or None if no difference is found.
 
         None is also the answer if the peer is more than `TAIL_RUNS_MAX` runs ahead. That peer then finds the divergence
         when it gets this node's tail.
         """
         end = min(self._applied_end, peer.applied_end)
-        ours = last_run_below(self._runs, end)
-        theirs = last_run_below(peer.runs, end)
-        if ours is None or theirs is None or ours == theirs:
+        our_run = last_run_below(self._runs, end)
+        peer_run = last_run_below(peer.runs, end)
+        if our_run is None or peer_run is None or our_run == peer_run:
             return None
-        return max(ours.first_slot, theirs.first_slot)
+        return max(our_run.first_slot, peer_run.first_slot)
 
 
 def last_run_below(runs: Sequence[Run], end: int) -> Run | None:

@@ -1,12 +1,12 @@
 """Puts, deletes and transactions, with the semantics of etcd's KV service.
 
-As in etcd, a transaction is fully checked before it writes. First its compares, nested ones included, are evaluated
-against the state before the transaction. Then the operations of the selected branches are checked. A rejection
-therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
-`kvstore.state.operations.base` says how the operations that etcd lacks take part.
+As in etcd, a transaction is fully checked before it writes, so a rejection needs no rollback. `plan_txn` first
+evaluates the compares, nested ones included, against the state before the transaction. It then checks the operations of
+the selected branches. `execute_txn` runs those operations. Ranges see the transaction's earlier writes, and all writes
+share one revision. `kvstore.state.operations.base` explains how extensions take part.
 
-A record merges straight into a `PutResponse` as its `prev_kv`. `as_prev_kv` changes the field number to that of
-`DeleteRangeResponse.prev_kvs`.
+A *record* is a stored key-value pair, encoded so that it can be merged straight into a `PutResponse` as `prev_kv`.
+`as_prev_kv` renumbers a record for `DeleteRangeResponse.prev_kvs`.
 
 `keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress. `keyspace.live_header` returns
 the header of a key's newest row, or None if the key is absent or deleted.
@@ -45,13 +45,14 @@ from kvstore.state.write_set import WriteSet
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128
 
-_VALUE = Compare.VALUE  # looking it up on the class is slow
+_VALUE = Compare.VALUE  # cached, because looking up an enum value on a protobuf class is slow
 _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
     Compare.EQUAL: eq,
     Compare.GREATER: gt,
     Compare.LESS: lt,
     Compare.NOT_EQUAL: ne,
 }
+# For each target of a compare, the field of `Compare` that holds the expected value.
 _OPERAND_FIELDS: dict[int, str] = {
     Compare.VERSION: "version",
     Compare.CREATE: "create_revision",
@@ -59,10 +60,12 @@ _OPERAND_FIELDS: dict[int, str] = {
     Compare.VALUE: "value",
     Compare.LEASE: "lease",
 }
+# For each target other than the value, the field of `RowHeader` that holds the actual value.
 _HEADER_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
 
 
 def _reads_value(request: object) -> bool:
+    """Return whether an operation may read stored values."""
     if type(request) is PutRequest:
         return request.prev_kv or request.ignore_value
     if type(request) is DeleteRangeRequest:
@@ -71,7 +74,7 @@ def _reads_value(request: object) -> bool:
 
 
 def read_bytes_bound(index: KeyIndex, txn: ParsedTxn) -> int:
-    """Return the bytes of stored values that the operations on single keys, in all branches, would read now."""
+    """Return the current size of the values that the single-key operations of all branches would read."""
     size_bytes = 0
     for kind, operation in txn.success + txn.failure:
         if kind == "request_txn":
@@ -82,7 +85,7 @@ def read_bytes_bound(index: KeyIndex, txn: ParsedTxn) -> int:
 
 
 def scanned_keys_bound(index: KeyIndex, txn: ParsedTxn) -> Resumable[int]:
-    """Count the keys, deleted ones included, in the ranges that the comparisons and the reads of all branches name."""
+    """Count the keys, including deleted keys, in all ranges that the transaction may compare or read."""
     count = 0
     compares: list[Operation] = [("compare", compare) for compare in txn.compares]
     for kind, part in compares + txn.success + txn.failure:
@@ -153,12 +156,12 @@ def plan_txn(
         if kind == "request_range":
             _check_revision(keyspace, operation.revision)
 
-    planned = []
+    extension_writes = []
     if write_set and write_set.keys:
         check_planned_writes(operations, write_set.keys)
-        planned = [(key, len(value)) for key, (value, _) in write_set.puts.items()]
+        extension_writes = [(key, len(value)) for key, (value, _) in write_set.puts.items()]
     if operations:
-        yield from budget.charge_operations(operations, planned)
+        yield from budget.charge_operations(operations, extension_writes)
     return plan
 
 
@@ -173,7 +176,7 @@ def _are_plain_puts(operations: list[Operation]) -> bool:
 
 
 def _plan_extension(write_set: WriteSet, kind: str, operation: ParsedExtension) -> int:
-    """Fill in the outcome of `operation`, and return the cost in work units."""
+    """Run an extension on `write_set`, store its response and keys in `operation`, and return the work units."""
     keys_before = len(write_set.keys)
     bytes_before = write_set.budget.measured_bytes
     operation.response = EXTENSIONS[kind].plan(write_set, operation.request)
@@ -246,6 +249,7 @@ def execute_delete_range(
 
 
 def _previous_record(keyspace: Keyspace, key: bytes, header: RowHeader, budget: CostBudget) -> bytes:
+    """Return the record of a key that is about to change, and count it towards the size of the response."""
     budget.add_to_response(len(key) + header.value_length + ITEM_OVERHEAD_BYTES)
     return keyspace.rows.record(header.row)
 
@@ -264,6 +268,7 @@ def _scan(
 def _choose_branches(
     keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None
 ) -> Resumable[Plan]:
+    """Evaluate the compares, and choose the branch of the transaction and of each transaction nested in that branch."""
     compares = request.compares
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
@@ -303,7 +308,10 @@ def _operations(plan: Plan) -> Iterator[Operation]:
 
 
 def _check_revision(keyspace: Keyspace, revision: int) -> None:
-    """Match etcd, where a transaction treats revisions below -1 as compacted, and -1 too after any compaction."""
+    """Raise `Compacted` or `FutureRevision` if a range in a transaction cannot read `revision`.
+
+    As in etcd, revisions below -1 always count as compacted, and -1 counts as compacted after any compaction.
+    """
     if revision < -1 or (revision == -1 and keyspace.compacted_revision):
         raise Compacted(first_revision=keyspace.compacted_revision)
     keyspace.check_readable(revision, current=keyspace.revision)
@@ -344,46 +352,47 @@ def execute_puts(keyspace: Keyspace, plan: Plan, budget: CostBudget) -> Resumabl
 def _execute(
     keyspace: Keyspace, plan: Plan, response: TxnResponse, budget: CostBudget, pinned_revision: int | None
 ) -> Resumable[None]:
+    """Run the plan's operations in order, and append their responses to `response`."""
     response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
-    add = response.responses.add
+    add_response = response.responses.add
     for kind, operation in plan.operations:
         match kind:
             case "request_put":
-                budget.work += execute_put(keyspace, operation, add().response_put, budget)
+                budget.work += execute_put(keyspace, operation, add_response().response_put, budget)
             case "request_range":
                 scan = yield from _scan(keyspace, operation, budget, pinned_revision)
-                scan.fill(add().response_range)
+                scan.fill(add_response().response_range)
                 budget.work += 1
             case "request_delete_range":
-                yield from execute_delete_range(keyspace, operation, add().response_delete_range, budget)
+                yield from execute_delete_range(keyspace, operation, add_response().response_delete_range, budget)
                 budget.work += 1
             case "request_txn":
-                yield from _execute(keyspace, next(nested), add().response_txn, budget, pinned_revision)
+                yield from _execute(keyspace, next(nested), add_response().response_txn, budget, pinned_revision)
                 budget.work += 1
-            case _:
+            case _:  # an extension, whose writes and response were computed during planning
                 yield from operation.write_set.execute(operation.keys)
-                getattr(add(), RESPONSE_FIELDS[kind]).CopyFrom(operation.response)
+                getattr(add_response(), RESPONSE_FIELDS[kind]).CopyFrom(operation.response)
         if budget.work >= STEP_WORK_MIN:
             yield budget.take_work()
 
 
 def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Resumable[bool]:
-    """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
-    found = False
+    """Return whether the compare holds for every key in its range. A range without keys counts as one absent key."""
+    has_keys = False
     row_id_end = keyspace.first_row_id_after(pinned_revision or keyspace.revision)  # rows from this id on are too new
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
         _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)
         yield len(headers)
         for header in map(make_header, map(ROW_HEADER.unpack, headers)):
-            found = True
+            has_keys = True
             if header.value_length >= BYTES_PER_WORK_UNIT and compare.target == _VALUE:
                 yield header.value_length // BYTES_PER_WORK_UNIT
             if not _compare_holds(keyspace, compare, header):
                 return False
-    return found or _compare_holds(keyspace, compare, None)
+    return has_keys or _compare_holds(keyspace, compare, None)
 
 
 def _compare_holds(keyspace: Keyspace, compare: Compare, header: RowHeader | None) -> bool:

@@ -1,12 +1,17 @@
-"""The records of applied slots that this node's acceptor log does not have on disk yet (Whole log).
+"""Unlogged records: the log records of applied slots that this node's acceptor log does not have on disk yet.
 
-A node applies what its peers have decided without waiting for its own log. If the state then reached the disk alone, a
-crash would leave slots that the node calls decided and cannot pass on, and its peers would need a snapshot. So each
-commit of the state carries such records, and recovery appends them to the log. With a healthy disk there are few or
-none. They belong to this node: they are not hashed, no quota counts them, and no snapshot or restore keeps them.
+A node applies the slots that its peers have decided without waiting for its own log. Suppose that the state reached the
+disk, and the node crashed before the log did. The node would then report slots as decided but could not send them to a
+peer, which would need a snapshot instead. Each commit of the state therefore includes the unlogged records, and
+recovery appends them to the log. With a healthy disk there are few or none.
 
-They are copies of what `LogQueue` holds: the records that are being synced, and those that wait for the next sync. The
-node takes in no further slots once the latter reach `backlog_bytes_max`, so there is about twice that much at most.
+`docs/internals/protocol.md` calls this invariant *Whole log*.
+
+The records are local to this node: they are not hashed, no quota counts them, and no snapshot or restore keeps them.
+
+They are copies of the records in `LogQueue`, which are either being synced or waiting for the next sync. The node takes
+in no further slots once the waiting records reach `backlog_bytes_max`. The unlogged records therefore take at most
+about twice that size.
 """
 
 import sqlite3
@@ -21,10 +26,10 @@ UNLOGGED_ROWS_GLOB: Final = f"{_PREFIX}*"
 
 
 class Unlogged(NamedTuple):
-    """What a commit needs to know of the log.
+    """Tells a commit of the state which unlogged records to add, and which saved records to drop.
 
     Attributes:
-        logged_end: The log has the applied slots below this one on disk.
+        logged_end: All applied slots below this slot are durable in the log, so their saved records can be dropped.
         records: The slot and the encoded record of each newly committed slot that the log lacks.
     """
 
@@ -33,11 +38,11 @@ class Unlogged(NamedTuple):
 
 
 NOTHING_UNLOGGED: Final = Unlogged(logged_end=0, records=())
-"""For a commit while no replica runs. It adds no record and drops none."""
+"""The argument for a commit while no replica runs. The commit neither adds nor drops records."""
 
 
 def save_unlogged(connection: sqlite3.Connection, unlogged: Unlogged) -> None:
-    """Add the records to the open transaction, and drop those that the log has synced since they were added."""
+    """Save the new records in the open transaction, and drop the saved records that the log has synced by now."""
     connection.execute("DELETE FROM meta WHERE name >= ? AND name < ?", (_PREFIX, _name(unlogged.logged_end)))
     META.write(connection, [(_name(slot), record) for slot, record in unlogged.records])
 
@@ -49,4 +54,5 @@ def load_unlogged(connection: sqlite3.Connection) -> list[tuple[int, bytes]]:
 
 
 def _name(slot: int) -> str:
+    """Return the name of a slot's `meta` row. The padding makes the names sort in slot order."""
     return f"{_PREFIX}{slot:020d}"

@@ -81,7 +81,11 @@ def check_command(command: object) -> tuple[bytes, ...] | None:
 
 
 Operation = tuple[str, Any]
-"""The name of the field that is set in a `RequestOp`, and its request, `ParsedTxn` or `ParsedExtension`."""
+"""An operation of a transaction, as (kind, request).
+
+The kind is the name of the field that is set in the `RequestOp`, such as "request_put". The request is that field's
+message, except that a nested transaction is a `ParsedTxn` and an extension is a `ParsedExtension`.
+"""
 
 
 @dataclass(slots=True)
@@ -96,7 +100,7 @@ class ParsedTxn:
 
 @dataclass(slots=True)
 class ParsedExtension:
-    """An operation that etcd lacks. Planning adds its response, and the keys that it puts."""
+    """An operation that etcd lacks. `plan_txn` fills in its `response`, its `write_set` and the `keys` that it puts."""
 
     request: Any
     response: Any = None
@@ -148,7 +152,8 @@ def _check_and_parse(
     failure_count = len(failure)
 
     longest_list = max(compare_count, success_count, failure_count)
-    if operations_max < longest_list <= 2 * operations_max:  # a put with a TTL counts once, without its grant
+    # A put with a TTL consists of a lease grant and a put. It counts as one operation, so leave out the grants.
+    if operations_max < longest_list <= 2 * operations_max:
         longest_list = max(compare_count, _count_without_grants(success), _count_without_grants(failure))
     # etcd has no depth limit, and hence no separate error for it.
     if longest_list > operations_max or depth_max == 0:
@@ -217,6 +222,8 @@ def check_cluster_version(parsed: ParsedTxn, version: int) -> None:
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:
     """Raise `DuplicateKey` if a put or delete among `operations` writes one of the `keys` that extensions write."""
+    # Reuse the check of puts against deletes: etcd's writes act as the deletes of operation 0, and the extensions' keys
+    # as the puts of operation 1.
     written = [
         (interval(request.key, getattr(request, "range_end", b"")), 0)
         for kind, request in operations
@@ -241,11 +248,11 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
     puts: dict[bytes, int] = {}
     deletes: list[tuple[Interval, int]] = []
     for position, operation in enumerate(branch):
-        own_puts, own_deletes = _writes_of(operation)
-        for key in own_puts:
+        operation_puts, operation_deletes = _writes_of(operation)
+        for key in operation_puts:
             if puts.setdefault(key, position) != position:
                 raise DuplicateKey
-        deletes += ((span, position) for span in own_deletes)
+        deletes += ((span, position) for span in operation_deletes)
     if puts and deletes:
         _check_overlaps(puts, deletes)
     return list(puts), [span for span, _ in deletes]
@@ -254,12 +261,13 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
 def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]]) -> None:
     """Check a branch's puts against its deletes, in one pass over the sorted keys.
 
-    Nested transactions can hold tens of thousands of operations: comparing all pairs would stall a replica.
+    Each key in `puts` and each interval in `deletes` comes with the position of its operation in the branch. Nested
+    transactions can hold tens of thousands of operations, so comparing all pairs would stall a replica.
 
     Raises:
         DuplicateKey: If one operation puts a key that another deletes.
     """
-    waiting = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
+    later_deletes = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
     # Among the deletes that start at or before the key, `furthest_end` is the highest end, and `furthest_position` is
     # the position of its operation in the branch. An operation does not conflict with itself, so `runner_up_end` holds
     # the highest end among the other operations.
@@ -267,8 +275,8 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
     furthest_position = -1
     runner_up_end = furthest_end
     for key in sorted(puts):
-        while waiting and waiting[-1][0].start <= key:
-            span, position = waiting.pop()
+        while later_deletes and later_deletes[-1][0].start <= key:
+            span, position = later_deletes.pop()
             end = _end_sort_key(span.end)
             if end > furthest_end:
                 if position != furthest_position:
@@ -289,6 +297,7 @@ def _end_sort_key(end: bytes | None) -> tuple[bool, bytes]:
 
 
 def _writes_of(operation: Operation) -> tuple[list[bytes], list[Interval]]:
+    """Return the keys that an operation may put and the intervals that it may delete. Check any nested branches."""
     kind, request = operation
     match kind:
         case "request_put":

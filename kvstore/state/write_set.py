@@ -1,4 +1,8 @@
-"""The writes that a transaction's extensions have planned; see `kvstore.state.operations`."""
+"""The pending writes of a transaction's extensions (see `kvstore.state.operations`).
+
+Extensions add their writes to a `WriteSet` while `kvstore.state.txn` plans the transaction, which may still be
+rejected. The writes reach the key space only when the transaction is executed.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -15,9 +19,10 @@ class WriteSet:
 
     Attributes:
         keyspace: The state before the transaction.
-        puts: The value and lease of each key to put.
-        keys: Those keys, in the order of the operations.
-        leases: The TTL of each lease to grant, and whether it ends with its keys, by its id.
+        budget: The command's budget, which is charged for each put.
+        puts: Maps each key to put to its (value, lease id).
+        keys: The keys of `puts`, in the order of the operations.
+        leases: Maps the id of each lease to grant to its (TTL in seconds, whether it ends with its keys).
     """
 
     keyspace: Keyspace
@@ -30,7 +35,7 @@ class WriteSet:
         """Plan a put.
 
         Raises:
-            DuplicateKey: If the key is already planned, as for two of etcd's puts.
+            DuplicateKey: If a put of this key is already planned. etcd also rejects two puts of one key.
             LimitExceeded: If the command's budget is spent.
         """
         if key in self.puts:

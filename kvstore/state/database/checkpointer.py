@@ -2,7 +2,8 @@
 
 A checkpoint copies SQLite's write-ahead log (WAL) into the database, with three syncs. SQLite starts the WAL afresh
 only if no transaction was open meanwhile, so the store's own connection must not write until the checkpoint has ended.
-It can still read. That also avoids a bug of SQLite up to 3.51.2, in which a write during a checkpoint can be lost.
+That connection can still read. Pausing the writes also avoids a bug of SQLite up to 3.51.2, in which a write during a
+checkpoint can be lost.
 """
 
 import os
@@ -16,8 +17,8 @@ from kvstore.state.errors import StateFailed, translate_error
 from kvstore.system import platform
 from kvstore.system.sqlite import is_disk_full, restart_wal
 
-# The layout of a WAL (https://sqlite.org/fileformat2.html#walformat). A frame holds one page, and is in use if it has
-# the salt of the file's header.
+# The layout of a WAL (https://sqlite.org/fileformat2.html#walformat): a header, then *frames* that each hold one page.
+# The header has a *salt*, which changes whenever the WAL starts afresh. A frame is in use if it has the same salt.
 _HEADER_BYTES: Final = 32
 _HEADER_SALT_OFFSET: Final = 16
 _FRAME_HEADER_BYTES: Final = 24
@@ -26,7 +27,7 @@ _SALT_BYTES: Final = 8
 
 
 class Checkpointer:
-    """A second connection to the database of `writer`, whose automatic checkpoints it replaces.
+    """Checkpoints the database of `writer` through a second connection, and disables automatic checkpoints.
 
     Attributes:
         is_blocked: Whether a reader or a full disk kept the last checkpoint from copying the whole WAL.
@@ -70,6 +71,7 @@ class Checkpointer:
             if salt == self._last_salt:  # the WAL has not been restarted
                 frames += self._last_frames
             frame_offset = _HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self._page_bytes)
+            # An empty or all-zero salt means that nothing has been written to the WAL.
             return any(salt) and self._read_salt(frame_offset + _FRAME_SALT_OFFSET) == salt
         except OSError as error:
             raise self._wal_error(error) from error
@@ -104,11 +106,12 @@ class Checkpointer:
             self._files.close()
 
     def _copy_wal(self) -> bool:
+        """Run a checkpoint, and return whether it copied the whole WAL."""
         try:
             is_busy, frames, copied_frames = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.Error as error:
             if is_disk_full(error):
-                return False  # the commits are safe in the WAL, and the write that finds no room will say so
+                return False  # the commits are safe in the WAL, and a later write will report the full disk
             raise
         self._last_frames = max(frames, 0)
         return not is_busy and copied_frames == frames

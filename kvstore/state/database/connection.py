@@ -17,11 +17,12 @@ from kvstore.state.errors import (
 from kvstore.system import platform
 from kvstore.system.sqlite import APPLICATION_ID
 
-_CACHE_KIB = 16 * 1024
+_CACHE_KIB = 16 * 1024  # SQLite's page cache
 PAGE_BYTES = 16 << 10  # SQLite's default of 4 KiB would fit only one 2 kB value per page, and need more system calls
-CHECKPOINT_BYTES = 4 << 20
-WAL_BYTES = 5 << 20
-_SYNCHRONOUS_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
+CHECKPOINT_BYTES = 4 << 20  # the growth of the WAL that triggers a checkpoint
+WAL_BYTES = 5 << 20  # the size to which the WAL is preallocated, and to which a larger WAL shrinks again
+
+_SYNCHRONOUS_NORMAL = 1  # the value that `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 # Vacuuming keeps one free page for this many used ones, so that the next writes need not grow the file again.
 _USED_PAGES_PER_FREE_PAGE = 4
@@ -30,8 +31,8 @@ _USED_PAGES_PER_FREE_PAGE = 4
 def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
     """Open the writing connection to `state.db`.
 
-    It uses WAL mode with `synchronous=NORMAL`, which suffices because the Paxos log is the durable copy. Settings
-    are read back, since SQLite silently ignores those it cannot apply.
+    The connection uses WAL mode with `synchronous=NORMAL`, which suffices because the Paxos log is the durable copy.
+    Both settings are read back, since SQLite silently ignores a setting that it cannot apply.
 
     Raises:
         StateCorrupt: If the file is corrupt.
@@ -59,7 +60,10 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
 
 
 def create_scratch_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
-    """Create a database that any thread may fill, to become a `state.db`. After a failed write it must be deleted."""
+    """Create a database that will later become a `state.db`. Any thread may use the connection.
+
+    The database has no journal, so the caller must delete the file if a write fails.
+    """
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
         connection.execute("PRAGMA journal_mode = OFF")
@@ -117,7 +121,7 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
 
 
 class Database:
-    """The operations on a connection that concern the file as a whole. They raise `StateUnusable`.
+    """Wraps a connection with error handling, checkpoints and vacuuming. Methods may raise `StateUnusable`.
 
     Attributes:
         failure: The error that caused the connection to be closed, if any.
@@ -152,7 +156,7 @@ class Database:
             raise self.on_error(error) from error
 
     def checkpoint(self) -> bool:
-        """Make all commits durable, and copy the WAL into the file. Return False if a reader kept part of it back."""
+        """Make all commits durable, and copy the WAL into the file. Return False if a reader prevented a full copy."""
         is_busy, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")
         if is_busy or copied_frames < frames:  # SQLite has then not synced the WAL either
             *_, path = self._pragma_row("database_list")
@@ -168,9 +172,9 @@ class Database:
         """Return how many free pages are worth releasing."""
         if self._pragma("auto_vacuum") != _INCREMENTAL_VACUUM:
             return 0
-        free = self._pragma("freelist_count")
-        used = self._pragma("page_count") - free
-        return max(0, free - used // _USED_PAGES_PER_FREE_PAGE)
+        free_pages = self._pragma("freelist_count")
+        used_pages = self._pragma("page_count") - free_pages
+        return max(0, free_pages - used_pages // _USED_PAGES_PER_FREE_PAGE)
 
     def vacuum(self, pages: int) -> None:
         """Release free pages in the caller's transaction."""

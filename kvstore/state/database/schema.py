@@ -42,10 +42,11 @@ FORMAT_VERSION: Final = 11
 
 
 _COLUMN_TYPES: Final = {int: "INTEGER", str: "TEXT", bytes: "BLOB"}
-_PROGRESS_ID = 0
+_PROGRESS_ID = 0  # the primary key of the only row of `progress`
+
 _INSTALLED_END = "installed_snapshot_end"  # the `meta` row with the `applied_end` of the last snapshot from a peer
 BUMP_PENDING_ROW: Final = "revision_bump_pending"
-"""The `meta` row by which a restore requests a bump of the revision. It holds `applied_end`, as of the restore."""
+"""The `meta` row by which a restore asks the store to raise the revision. Its value is `applied_end` at the restore."""
 BUMPED_TO_ROW: Final = "revision_bumped_to"
 """The `meta` row that holds the first revision after a restore."""
 GC_RESUME_ROW: Final = "gc_resume_row"
@@ -69,7 +70,7 @@ class Progress(NamedTuple):
     clock_acceptor_id: int = 0
     clock_batches_end: int = 0
     clock_other_ballots_end: int = 0
-    time_ms: int = 0  # of the latest stamp
+    time_ms: int = 0  # the time in the latest stamp
     state_hash: str = EMPTY_DIGEST.hex()
 
 
@@ -133,12 +134,12 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
 def check_untrusted_schema(connection: sqlite3.Connection) -> None:
     """Raise `StateCorrupt` if a database defines anything that a state database does not.
 
-    Whoever made the file can also make its fingerprint. A view, a trigger or a generated column would then run as part
-    of our queries, and could produce data without end.
+    The fingerprint is no protection, because whoever made the file can also compute a matching fingerprint. A foreign
+    view, trigger or generated column would run as part of our queries, and could produce data without end.
     """
-    unknown = _definitions(connection).items() - _own_definitions().items()
-    if unknown:
-        first_name = min(repr(name) for _, name in unknown)
+    unknown_definitions = _definitions(connection).items() - _own_definitions().items()
+    if unknown_definitions:
+        first_name = min(repr(name) for _, name in unknown_definitions)
         raise StateCorrupt(f"the definition of {first_name} is not this release's")
 
 
@@ -150,13 +151,14 @@ def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
 
 @cache
 def _own_definitions() -> dict[str, str]:
+    """Return the `_definitions` of a new database that this release creates."""
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         create_or_validate(connection, StateLimits())
         return _definitions(connection)
 
 
 def write_fingerprint(connection: sqlite3.Connection) -> None:
-    """Record the schema's fingerprint, in a new database or one whose `meta` rows were copied from another."""
+    """Record the schema's fingerprint. Call this after creating the schema or copying another database's `meta`."""
     META.write(connection, [("schema", _fingerprint(connection))])
 
 
@@ -193,6 +195,7 @@ def _create_views(connection: sqlite3.Connection) -> None:
     # The `record` column holds an encoded key-value pair, whose last bytes are the value.
     value = "substr(record, length(record) - value_length + 1)"
     pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
+    # A key is live if its newest row is not a tombstone (version 0). No row names the newest row as its `previous`.
     connection.execute(
         f"CREATE VIEW current_keys AS SELECT {pair},"  # noqa: S608 - constants
         " create_revision, revision AS mod_revision, version, lease FROM revisions r"

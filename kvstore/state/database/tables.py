@@ -13,6 +13,7 @@ from zlib import crc32
 
 from kvstore.state.errors import StateCorrupt
 
+# The characters that `_literal` escapes in a string, and the escapes that are not of the form \xNN.
 _ESCAPED_ASCII: Final = re.compile(r"[\x00-\x1f\x7f\\]")
 _NAMED_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r", "\\": r"\\"}
 
@@ -51,6 +52,7 @@ class ChecksummedTable:
             pass
 
     def _verify(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
+        """Yield each row without its checksum, or raise `StateCorrupt` if the checksum does not match."""
         for *columns, checksum in rows:
             row = tuple(columns)
             computed = table_row_checksum(row)
@@ -65,15 +67,18 @@ def table_row_checksum(row: tuple[Any, ...]) -> int:
     For the row (A, B, C), the checksum covers the UTF-8 text `[A, B]C`. `_literal` formats each value except bytes,
     which are used unchanged.
     """
-    *others, last = row
-    text = "[" + ", ".join(map(_literal, others)) + "]"
-    if isinstance(last, bytes):
-        return crc32(last, crc32(text.encode()))
-    return crc32((text + _literal(last)).encode())
+    *leading_values, last_value = row
+    text = "[" + ", ".join(map(_literal, leading_values)) + "]"
+    if isinstance(last_value, bytes):
+        return crc32(last_value, crc32(text.encode()))
+    return crc32((text + _literal(last_value)).encode())
 
 
 def _literal(value: object) -> str:
-    """Format a value for a checksum. The format must never change, and `repr` differs between versions of Python."""
+    """Format a value for a checksum, much as `repr` does.
+
+    `repr` itself is unsuitable: it differs between versions of Python, and this format must never change.
+    """
     if isinstance(value, int):
         return f"{value:d}"
     if isinstance(value, str):
@@ -90,6 +95,7 @@ def _escape(match: re.Match[str]) -> str:
     return _NAMED_ESCAPES.get(match[0], rf"\x{ord(match[0]):02x}")
 
 
+# The tables. The docstring of `kvstore.state.database.schema` describes their contents.
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})
 LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "expires_at_ms": int})
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
@@ -97,7 +103,7 @@ MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "clie
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
 # See `kvstore.state.timeline`.
 RUNS: Final = ChecksummedTable("runs", {"first_slot": int, "proposer": str, "digest": bytes})
-# See `kvstore.state.stamps`. An author's row outlives the user.
+# See `kvstore.state.stamps`. An author's row remains after the user has been deleted.
 AUTHORS: Final = ChecksummedTable("authors", {"id": int, "name": str})
 TIME_RESETS: Final = ChecksummedTable("time_resets", {"revision": int, "time_ms": int})
 # `puts` holds the revisions that recent puts returned.

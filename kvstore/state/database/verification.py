@@ -52,20 +52,21 @@ class _TableScan:
             placeholders = _bind(parameters, "after", after)
             clause += f" AND ({key}) > ({placeholders})"
 
-        last = connection.execute(
+        # Find the key of this step's last row. There is none if fewer than `rows_max` rows remain.
+        last_key = connection.execute(
             f"SELECT {key} {clause} ORDER BY {key} LIMIT 1 OFFSET {rows_max - 1}",
             parameters,
         ).fetchone()
-        if last is not None:
-            placeholders = _bind(parameters, "last", last)
+        if last_key is not None:
+            placeholders = _bind(parameters, "last", last_key)
             clause += f" AND ({key}) <= ({placeholders})"
 
         self.check(connection, clause, parameters)
         for rule in self.rules:
-            found = connection.execute(f"SELECT {key} {clause} AND ({rule.violation}) LIMIT 1", parameters).fetchone()
-            if found is not None:
-                raise StateCorrupt(f"{rule.message} ({self.table} {', '.join(map(repr, found))})")
-        return last
+            bad_key = connection.execute(f"SELECT {key} {clause} AND ({rule.violation}) LIMIT 1", parameters).fetchone()
+            if bad_key is not None:
+                raise StateCorrupt(f"{rule.message} ({self.table} {', '.join(map(repr, bad_key))})")
+        return last_key
 
 
 def _bind(parameters: dict[str, Any], prefix: str, values: tuple[Any, ...]) -> str:
@@ -75,6 +76,7 @@ def _bind(parameters: dict[str, Any], prefix: str, values: tuple[Any, ...]) -> s
     return ", ".join(f":{name}" for name in named)
 
 
+# The rules for the checksummed tables, by table name.
 _RULES: Final = {
     "progress": (
         _Rule(
@@ -88,6 +90,7 @@ _RULES: Final = {
     ),
     RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM retry_sessions)"),),
 }
+# The rules for each row of `revisions`.
 _MISSING_ROW_RULES: Final = (
     _Rule(
         "gap in row ids",
@@ -118,6 +121,7 @@ _LEASES_EXIST: Final = _Rule(
 
 
 def _plan(*, with_history: bool) -> list[_TableScan]:
+    """Return the scans of one verification, in the order in which they run."""
     if not with_history:
         return [*_TABLES]
     return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
@@ -141,8 +145,8 @@ class Verification:
     """
 
     def __init__(self, *, with_history: bool = True) -> None:
-        self._scans = _plan(with_history=with_history)
-        self._after: tuple[Any, ...] | None = None
+        self._scans = _plan(with_history=with_history)  # the unfinished scans, starting with the current scan
+        self._after: tuple[Any, ...] | None = None  # the last key that the current scan has verified, if any
 
     def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
         """Verify up to `rows_max` rows, and return whether the pass is complete. No transaction may be open.

@@ -2,10 +2,23 @@
 
 A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. That is the field number of
 `RangeResponse.kvs`, `Event.kv` and `PutResponse.prev_kv`, and protobuf parsers merge concatenated messages, so a
-response is built by joining records. Records are encoded by hand to put the value last, where Python and SQL can slice
-it off without parsing. protobuf would put the lease last, and does not promise the same bytes in every release, which
-the state hash needs. It also made applying a put about 9 % slower.
-See https://protobuf.dev/programming-guides/encoding/.
+response is built by joining records.
+
+Records are encoded by hand to put the value last, where Python and SQL can slice it off without parsing. The protobuf
+library would put the lease last, and does not promise the same bytes in every release, which the state hash needs. The
+library also made applying a put about 9 % slower.
+
+Each field starts with a tag byte, `field number << 3 | wire type` (https://protobuf.dev/programming-guides/encoding/):
+
+    0x12 length           the whole record
+      0x0a length bytes   key
+      0x10 varint         create_revision
+      0x18 varint         mod_revision
+      0x20 varint         version
+      0x30 varint         lease, omitted if 0
+      0x2a length bytes   value, omitted if empty
+
+A *tombstone* records the deletion of a key, and has only `key` and `mod_revision`.
 """
 
 from functools import lru_cache
@@ -21,7 +34,6 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
         encoded = b"".join((b"\x0a", VARINTS[len(key)], key, b"\x18", varint(revision)))
         return b"\x12" + VARINTS[len(encoded)] + encoded
     encoded_revision = varint(revision)
-    # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
     fields = (
         b"\x0a",
         VARINTS[len(key)],
@@ -41,13 +53,14 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
 
 @lru_cache(maxsize=1024)  # lease ids are long, and many keys share one
 def _encode_lease(lease: int) -> bytes:
+    """Encode the lease field. protobuf encodes a negative int64 as its two's complement."""
     return b"\x30" + varint(lease % (1 << 64))
 
 
 def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
     """Encode the deletion of keys. As in etcd's events, only the key and the revision are set."""
     suffix = b"\x18" + varint(revision)
-    prefixes = {}
+    prefixes = {}  # the bytes before the key, which depend only on the key's length
     for length in set(map(len, keys)):
         key_header = b"\x0a" + varint(length)
         prefixes[length] = b"\x12" + varint(len(key_header) + length + len(suffix)) + key_header
@@ -57,8 +70,8 @@ def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
 def encode_txn_response(revision: int, puts: int, *, succeeded: bool) -> bytes:
     """Encode the `TxnResponse` of a branch that consists of `puts` puts without `prev_kv`."""
     # With protobuf, applying a transaction took 12 % more CPU time for one put, and 5 % more for ten.
-    number = varint(revision)
-    header = b"\x0a%c\x18%b" % (len(number) + 1, number)  # header { revision }
+    encoded_revision = varint(revision)
+    header = b"\x0a%c\x18%b" % (len(encoded_revision) + 1, encoded_revision)  # header { revision }
     put = b"\x1a%c\x12%c%b" % (len(header) + 2, len(header), header)  # responses { response_put { header } }
     return header + (b"\x10\x01" if succeeded else b"") + put * puts
 

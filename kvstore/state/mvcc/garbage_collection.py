@@ -1,6 +1,8 @@
 """Deletion of the history that compaction has made unreadable.
 
-A *pinned* revision is one that a running read still needs.
+A compaction only records its revision. `GarbageCollector` deletes the rows later, in steps, and `ScatteredWrites`
+limits how much disk work those steps cause. A *row* is one change of a key, and a *tombstone* is the row of a deletion.
+A revision is *pinned* while a running read needs it, and collection does not advance beyond a pinned revision.
 """
 
 from dataclasses import dataclass
@@ -10,7 +12,7 @@ from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES
 from kvstore.state.mvcc.keyspace import Keyspace
 
-_GC_BYTES_MAX = 8 << 20
+_GC_BYTES_MAX = 8 << 20  # a step ends once it has visited or deleted about this many bytes
 
 
 @dataclass(slots=True)
@@ -19,18 +21,20 @@ class _Pass:
 
     revision: int
     next_row: int
-    first_row_of_revision: int
+    first_row_of_revision: int  # the id of the first row of `revision`; only earlier tombstones are deleted
     row_id_end: int
 
 
 class ScatteredWrites:
-    """Estimates how many separate writes to the disk the next checkpoint needs for what was deleted.
+    """Estimates how many separate disk writes the next checkpoint needs because of deleted rows.
 
-    Rows lie in the order of their ids, and adjacent pages take one write. Deleting a few rows from each of many pages
-    is therefore what costs most, and on a volume that limits the writes per second, it could stall a node for long.
+    Rows are stored in the order of their ids, and a run of adjacent pages takes one write. Deleting a few rows from
+    each of many scattered pages is therefore the most expensive case. On a volume that limits the writes per second, it
+    could stall a node for a long time.
 
     Attributes:
-        limit: The `count` at which garbage collection and vacuuming stop.
+        count: The estimated number of writes.
+        limit: The `count` at which garbage collection and vacuuming stop, or inf for no limit.
         owed_bytes: How much garbage collection must delete before the limit applies, to make up for new rows.
     """
 
@@ -38,7 +42,7 @@ class ScatteredWrites:
         self.count = 0
         self.limit = inf
         self.owed_bytes = 0
-        self._pages: set[tuple[int, int]] = set()
+        self._pages: set[tuple[int, int]] = set()  # the changed pages, as the (shift, page) of `add_row`
 
     @property
     def is_at_limit(self) -> bool:
@@ -47,7 +51,8 @@ class ScatteredWrites:
 
     def add_row(self, row: int, size_bytes: int) -> None:
         """Count a deleted row, assuming that its neighbours are of similar size."""
-        shift = (PAGE_BYTES // 2 // size_bytes).bit_length()  # such a page holds at least 2 ** shift rows
+        # Estimate the row's page from its id. A page holds at least 2 ** shift rows of this size.
+        shift = (PAGE_BYTES // 2 // size_bytes).bit_length()
         page = row >> shift
         pages = self._pages
         if (shift, page) not in pages:
@@ -79,7 +84,9 @@ class GarbageCollector:
         gc_revision: Revision of the last completed pass.
         resume_row: The row at which a pass continues after a restart, or 0 if no pass is unfinished.
         first_intact_revision: Reads at this revision or a later one still find all the rows that they need.
-        step_count: The steps that may have deleted rows.
+        step_count: The number of steps that may have deleted rows.
+        paused_by: The snapshot transfers that have asked for a pause.
+        paused_size_bytes_max: The database size above which collection runs in spite of a pause.
     """
 
     def __init__(self, keyspace: Keyspace, writes: ScatteredWrites, *, gc_revision: int, resume_row: int) -> None:
@@ -96,8 +103,12 @@ class GarbageCollector:
         self._last_paused_at: int | None = None  # the value of `gc_revision` at the last call of `pause`
 
     def pause(self, owner: object, *, size_bytes_max: int) -> None:
-        """Record a pause, which the caller honours while the database is no larger than `paused_size_bytes_max`."""
-        # The limit is raised only once collection has had its turn. Otherwise one pause after another could starve it.
+        """Record that `owner` wants collection to pause while the database is no larger than `size_bytes_max`.
+
+        `step` does not check for a pause. Its caller must look at `paused_by` and `paused_size_bytes_max`.
+        """
+        # While garbage remains, take a new size limit only if a pass has completed since the limit was last set.
+        # Otherwise one pause after another could starve collection.
         if not self.has_garbage or self._last_paused_at != self.gc_revision:
             self.paused_size_bytes_max = size_bytes_max
             self._last_paused_at = self.gc_revision
@@ -114,7 +125,7 @@ class GarbageCollector:
         return self._pass is None and self._keyspace.oldest_pinned_revision() <= self.gc_revision
 
     def step(self, rows_max: int) -> None:
-        """Examine up to `rows_max` rows, or fewer if large or scattered. The caller provides the transaction."""
+        """Examine up to `rows_max` rows, in the caller's transaction. Large or scattered rows end the step early."""
         if self._pass is None:
             self._pass = self._begin()
         if self._pass is not None:
@@ -138,29 +149,30 @@ class GarbageCollector:
         )
 
     def _collect(self, current: _Pass, rows_max: int) -> None:
+        """Visit the next rows of a pass, delete the garbage that they reveal, and end the pass after its last row."""
         rows = self._keyspace.rows
         page = rows.page(current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
-        lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
+        replaced_lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
 
         garbage = []
-        size = 0
+        freed_bytes = 0
         revision = 0
         writes = self._writes
         is_forced = writes.is_at_limit  # a step that begins at the limit was forced by a command, and ignores the limit
         for key, header in page:
             # A row that frees nothing counts too, or writes could wait for a scan of the whole table.
-            row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key) + lengths.get(header.previous, 0)
+            row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key) + replaced_lengths.get(header.previous, 0)
             writes.owed_bytes -= row_bytes
-            if header.previous in lengths:
+            if header.previous in replaced_lengths:
                 garbage.append(header.previous)
-                size += lengths[header.previous]
+                freed_bytes += replaced_lengths[header.previous]
                 writes.add_row(header.previous, row_bytes)
             if not header.version and header.row < current.first_row_of_revision:
                 garbage.append(header.row)
                 self._keyspace.index.remove_tombstone(key, header.row)
             current.next_row = header.row + 1
             revision = header.revision
-            if size >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
+            if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
                 break
         rows.delete(garbage)
 

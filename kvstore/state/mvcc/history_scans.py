@@ -1,7 +1,9 @@
 """Scans of the history in revision order: the events for watches, etcd's HashKV, and the usage by prefix.
 
-After a compaction, garbage collection deletes old rows gradually. All changes from `first_intact_revision` on still
-exist.
+A *row* is one change of a key. Row ids increase in the order of the changes, so these scans go by row id.
+
+After a compaction, garbage collection deletes old rows gradually. All changes from the garbage collector's
+`first_intact_revision` on still exist.
 """
 
 import sqlite3
@@ -16,6 +18,7 @@ from kvstore.state.mvcc.history_table import Change
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
+# Limits of `measure_usage`: the number of groups, and the length of a group's name after the requested prefix.
 _PREFIXES_MAX = 10_000
 _PREFIX_BYTES_MAX = 256
 
@@ -57,11 +60,13 @@ class ChangeReader:
             raise self._database.on_error(error) from error
 
     def _first_row_id(self, revision: int) -> int:
+        """Return the id of the first row of `revision`, without a lookup if the last read ended there."""
         if revision == self._next_revision:
             return self._next_row
         return self._keyspace.first_row_id_after(revision - 1)
 
     def _read_page(self, start: int, *, may_start_late: bool, rows_max: int, bytes_max: int) -> list[Change]:
+        """Read a page for `read` from row id `start`. With `may_start_late`, the first rows may have been deleted."""
         end = self._keyspace.first_row_id_after(self._keyspace.revision)
         changes: list[Change] = []
         next_row = start
@@ -185,11 +190,11 @@ def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, li
 
         while len(usage) > _PREFIXES_MAX:
             length_max = max(map(len, usage)) - 1
-            longer = usage
+            unmerged_usage = usage
             usage = {}
-            for name, sums in longer.items():
+            for name, sums in unmerged_usage.items():
                 _add_usage(usage, name[:length_max], *sums)
-            yield len(longer)
+            yield len(unmerged_usage)
     return usage
 
 

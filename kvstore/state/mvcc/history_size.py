@@ -1,7 +1,8 @@
 """Estimates how many bytes of history a compaction at a given revision would free.
 
-A row counts as history once a later row of its key supersedes it. A tombstone counts as soon as it is written. The key
-index reports both events, and reports them again when it is loaded from the database, so the count need not be stored.
+A *row* is one change of a key. A row counts as history once a later row of its key supersedes it. A tombstone (the row
+of a deletion) counts as soon as it is written. The key index reports both events. The index reports them again while it
+is loaded from the database, so the count need not be stored.
 
 Like garbage collection, the count is local to a replica: no command's result may depend on it.
 """
@@ -12,11 +13,14 @@ from typing import Final
 ROW_OVERHEAD_BYTES: Final = 120
 """The approximate minimum size of a row in the file, excluding its value and the two copies of its key."""
 
-_RESOLUTION: Final = 1024  # a size is exact to about this fraction of the whole
+_RESOLUTION: Final = 1024  # a new mark is due when the stored history has grown by 1 / _RESOLUTION
 
 
 class HistorySize:
-    """A running total of bytes, with a bounded number of *marks* that record it at past revisions.
+    """A running total of history bytes, with a bounded number of *marks* that record the total at past revisions.
+
+    For example, suppose that the total is 500 bytes, and a mark says that it was 200 bytes at revision 10. A compaction
+    at revision 10 then frees 200 bytes and keeps 300. For a revision between two marks, the earlier mark is used.
 
     Attributes:
         total_bytes: All bytes ever added, including those that have been garbage-collected.
@@ -32,19 +36,19 @@ class HistorySize:
         self._totals = [0]
 
     def add(self, size_bytes: int, revision: int) -> None:
-        """Count bytes that a compaction at `revision` frees. Revisions must not decrease."""
+        """Count `size_bytes` that became history at `revision`. Revisions must not decrease between calls."""
         self.total_bytes += size_bytes
         if self.total_bytes >= self.next_mark_bytes:
             self.mark(revision)
 
     def mark(self, revision: int) -> None:
-        """Record that a compaction at `revision` frees all that has been counted."""
+        """Record the current `total_bytes` as the total at `revision`."""
         self._revisions.append(revision)
         self._totals.append(self.total_bytes)
         self.next_mark_bytes = self.total_bytes + (self.total_bytes - self._totals[0]) // _RESOLUTION
 
     def on_collected(self, revision: int) -> None:
-        """Stop counting the history that a compaction at `revision` frees, because it has been deleted."""
+        """Stop counting the history up to `revision`, because garbage collection has deleted it."""
         index = self._last_mark(revision)
         del self._revisions[:index]
         del self._totals[:index]
@@ -59,7 +63,7 @@ class HistorySize:
         return self.total_bytes - self._totals[self._last_mark(revision)]
 
     def garbage_bytes(self, revision: int) -> int:
-        """Return the size of the history that a compaction at `revision` frees, less what is already deleted."""
+        """Return the size of the history up to `revision` that garbage collection has not deleted yet."""
         return self._totals[self._last_mark(revision)] - self._totals[0]
 
     def revision_keeping(self, size_bytes: float) -> int:

@@ -1,12 +1,16 @@
 """The append-only `revisions` table, with its write buffer, checksums and caches.
 
-A *row* is one change of one key. It holds the key, a few integers (its *header*, a `RowHeader`) and a record (see
-`encoding`). *Row ids* increase with each change, and so with revisions. Rows never change, so the caches need no
-invalidation.
+A *row* is one change of one key. It holds the key, a few integers (its *header*, a `RowHeader`) and a *record*, which
+is the encoded key-value pair (see `encoding`). The row of a deletion is a *tombstone*. *Row ids* increase with each
+change, and so with revisions. In this package, an integer named `row` is a row id. Rows never change, so the caches
+need no invalidation.
 
-Each row has two checksums, so that the key index can be loaded without reading any value. Both are seeded with the
-row id. `header_checksum` is a CRC-32 of the packed header and the key. `record_checksum` is the record's 64-bit XXH3,
-which also stands for the row in the state hash. A third, short one covers the row's stamp (`kvstore.state.stamps`).
+Each row has separate checksums, so that the key index can be loaded without reading any value:
+
+- `header_checksum` is a CRC-32 of the packed header and the key, seeded with the row id.
+- `record_checksum` is the record's 64-bit XXH3, seeded with the row id. It also stands for the row in the state hash.
+- `stamp_checksum` covers the row's time and author (`kvstore.state.stamps`).
+
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
 
@@ -74,7 +78,7 @@ _make_change: Final = partial(tuple.__new__, Change)
 # Header fields that also have their own columns, for SQL queries. Only `check_rows` verifies these copies, because
 # responses are not built from them.
 _SQL_FIELDS: Final = RowHeader._fields[1:7]
-# The record comes last, because SQLite has to pass over a long column to reach those behind it.
+# The record comes last, because SQLite has to pass over a long column to reach the columns after it.
 # The column `header` holds the packed `RowHeader`.
 HISTORY_COLUMNS: Final[dict[str, type]] = {
     **dict.fromkeys(("id", *_SQL_FIELDS, "time_ms", "author", "stamp_checksum", "header_checksum"), int),
@@ -85,21 +89,25 @@ _WIDTH: Final = len(HISTORY_COLUMNS)  # the number of list items per row in the 
 # Under this key, the `meta` table holds the number of rows that garbage collection has deleted.
 _GARBAGE_COLLECTED_COUNT_KEY: Final = "garbage_collected_count"
 
-_PENDING_BYTES_MAX = 4 << 20
+_PENDING_BYTES_MAX = 4 << 20  # the write buffer is flushed at this size
 _PENDING_ROW_BYTES = 2048  # added to each buffered row's size, so that the byte limit also bounds the row count
 _ROWS_PER_INSERT = 64
 # A multi-row INSERT copies all its records at once. Above this size the copies would not fit the CPU cache, so the
 # rows are inserted one by one.
 _COPIED_BYTES_MAX = 256 << 10
+
+# Sizes for reading.
 _RECORD_CACHE_BYTES = 48 << 20
 _HEADER_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # Python's memory overhead per entry: the integer key, the bytes object and the dict slot
 _ROWS_PER_FETCH = 128
 
+# Fragments of SQL. A query is one of these column lists, followed by `_BY_ID`, `_BY_IDS` or `_BETWEEN`.
 _HEADERS = "SELECT t.id, header_checksum, header, t.key"
 _RECORDS = "SELECT t.id, record_checksum, record"
 _CHANGES = f"{_HEADERS}, record_checksum, record"
-# Whether the id and the `_SQL_FIELDS` are numbers, which sort before any text, and equal the start of the header.
+# True if the id and the `_SQL_FIELDS` columns equal their copies in the first 52 bytes of the packed header. The
+# comparison with '' checks that the columns are numbers, because SQLite sorts numbers before any text.
 _COPIES_MATCH = (
     f"max({', '.join(_SQL_FIELDS)}) < '' AND"
     f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
@@ -134,6 +142,7 @@ class _Cache:
         entries.update(new)
         self._bytes_left -= sum(map(len, new.values())) + len(new) * _CACHE_ENTRY_BYTES
         while self._bytes_left < 0:
+            # Evict the oldest 1/32 of the entries.
             self.discard(islice(entries, len(entries) // 32 + 1))
 
     def discard(self, rows: Iterable[int]) -> None:
@@ -154,12 +163,12 @@ class HistoryTable:
         self._hash = state_hash
         self.next_row_id = next_row_id
         self._connection = connection
-        self._first_buffered_row = next_row_id
+        self._first_buffered_row = next_row_id  # rows from this id on are in `_pending`, and not yet in SQLite
         self._pending: list[Any] = []  # the columns of all buffered rows, in one list
         self._pending_bytes = 0
         self._records = _Cache(_RECORD_CACHE_BYTES)
         self._headers = _Cache(_HEADER_CACHE_BYTES)
-        self._stamp = (0, 0, 0)
+        self._stamp = (0, 0, 0)  # the time, author and stamp checksum for new rows
 
     def set_stamp(self, time_ms: int, author: int) -> None:
         """Set the stamp of the rows that are appended from now on."""
@@ -242,7 +251,7 @@ class HistoryTable:
         self._first_buffered_row = self.next_row_id
 
     def delete(self, rows: Iterable[int]) -> None:
-        """Delete those of the given rows that still exist."""
+        """Delete the given rows, ignoring any that no longer exist."""
         self.flush()
         rows = list(rows)
         self._records.discard(rows)
@@ -254,6 +263,7 @@ class HistoryTable:
     def record(self, row: int) -> bytes:
         """Return the record of a row that must exist."""
         if row >= self._first_buffered_row:
+            # The record is the last of the row's `_WIDTH` items in the buffer.
             record: bytes = self._pending[(row - self._first_buffered_row + 1) * _WIDTH - 1]
             return record
         return self._records.entries.get(row) or self._load_records([row])[row]
@@ -269,6 +279,7 @@ class HistoryTable:
         return [hit or loaded.get(row) or self.record(row) for row, hit in zip(rows, cached, strict=True)]
 
     def _load_records(self, rows: list[int]) -> dict[int, bytes]:
+        """Read records from SQLite, verify and cache them, and return them by row id."""
         loaded = {}
         for row, checksum, record in self._select(_RECORDS, rows).fetchall():
             if type(record) is not bytes or xxh3_64_digest(record, row) != checksum:
@@ -299,6 +310,7 @@ class HistoryTable:
         return dict(self._select("SELECT t.id, ifnull(value_length & 0xffffffff, 0)", rows))
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
+        """Run the SELECT clause `columns` on the given row ids. Several ids are passed as one JSON array."""
         if len(rows) == 1:
             return self._connection.execute(f"{columns} {_BY_ID}", rows)
         return self._connection.execute(f"{columns} {_BY_IDS}", (str(sorted(rows)),))
@@ -347,6 +359,7 @@ class HistoryTable:
                     is_intact = tuple(map(crc32, keys, map(crc32, headers, rows))) == checksums
                 except TypeError:
                     is_intact = False
+                # The second test checks that the row ids increase.
                 if not is_intact or not all(map(lt, (last, *rows), rows)):
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
                 count += len(rows)
@@ -357,8 +370,8 @@ class HistoryTable:
 
 def try_read_row(connection: sqlite3.Connection, row: int) -> tuple[bytes, RowHeader, bytes] | None:
     """Return a row's key, header and value, or None if it is missing or fails a checksum. May raise `sqlite3.Error`."""
-    found = connection.execute(_CHANGE_BY_ID, (row,)).fetchall()
-    for _, header_checksum, packed, key, record_checksum, record in found:
+    matches = connection.execute(_CHANGE_BY_ID, (row,)).fetchall()
+    for _, header_checksum, packed, key, record_checksum, record in matches:
         if not type(packed) is type(key) is type(record) is bytes:
             return None
         if crc32(key, crc32(packed, row)) == header_checksum and xxh3_64_digest(record, row) == record_checksum:
@@ -373,7 +386,7 @@ def expected_row_count(connection: sqlite3.Connection, *, next_row_id: int) -> i
 
 
 def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, next_row_id: int) -> None:
-    """Raise `StateCorrupt` unless `count` rows up to the id `last` are all that the table should have."""
+    """Raise `StateCorrupt` if a full scan, which found `count` rows and ended at the id `last`, has missed rows."""
     expected = expected_row_count(connection, next_row_id=next_row_id)
     if (count, last) != (expected, next_row_id - 1):
         raise StateCorrupt(f"found {count} rows up to id {last}, expected {expected} up to id {next_row_id - 1}")
@@ -381,7 +394,8 @@ def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, ne
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
     """Verify all columns of the rows selected by `clause`, which starts with `FROM revisions t`."""
-    # This takes most of the time that a snapshot's sender needs, so SQLite compares the copies of the header's fields.
+    # A node that sends a snapshot spends most of its time here. For speed, SQLite and not Python therefore compares the
+    # header's fields with their columns.
     query = f"{_CHANGES}, {_COPIES_MATCH} AND {_STAMP_MATCHES} {clause}"
     for columns in connection.execute(query, parameters):
         row, header_checksum, header, key, record_checksum, record, copies_match = columns
@@ -405,6 +419,7 @@ def _read_garbage_collected_count(connection: sqlite3.Connection) -> int:
 
 
 def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yield the verified (row id, packed header, key) of each result of a `_HEADERS` query."""
     for row, checksum, header, key in cursor:
         # A flipped bit in SQLite's own encoding of a row can change the types of the row's columns.
         are_bytes = type(header) is type(key) is bytes
@@ -414,6 +429,7 @@ def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]
 
 
 def _verify_changes(cursor: sqlite3.Cursor) -> Iterator[Change]:
+    """Yield a verified `Change` for each result of a `_CHANGES` query."""
     for row, header_checksum, header, key, record_checksum, record in cursor:
         try:
             if crc32(key, crc32(header, row)) != header_checksum or xxh3_64_digest(record, row) != record_checksum:

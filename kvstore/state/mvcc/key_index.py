@@ -3,11 +3,15 @@
 As in etcd, the index is never stored. It is derived from the `revisions` table when the database is opened, so a write
 only appends to that table.
 
-The index holds the header of each key's newest row, packed into bytes: an object per key would triple the memory and
-lengthen the pauses of Python's garbage collector.
+A *row* is one change of a key, and its *header* holds the row's id, revisions, version, lease and value length (see
+`history_table`). The index holds the header of each key's newest row, packed into bytes: an object per key would triple
+the memory and lengthen the pauses of Python's garbage collector.
 
-A deleted key stays in the index until compaction removes its tombstone, but is listed apart from the live keys.
-Counting live keys and finding a page of them therefore take O(log n), however many were deleted.
+A deleted key stays in the index until compaction removes its *tombstone*, the row of the deletion. Deleted keys are
+listed apart from the live keys. Counting live keys and finding a page of them therefore take O(log n), however many
+keys were deleted.
+
+The index also estimates sizes for the quotas. A row stores its key twice, hence the `2 * len(key)` in those estimates.
 """
 
 import struct
@@ -52,7 +56,8 @@ class KeyIndex:
     Attributes:
         memory_bytes: Estimated memory of the index.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
-        detached_leases: The leases that have lost a key, in order. It is emptied after each command.
+        detached_leases: The ids of the leases that have lost a key, as an ordered set. The executor empties the set
+            after each command.
         live_bytes: The size of the live keys' newest rows in the database.
         history_in_database: The size of the rows that are superseded, and of tombstones.
         history_in_index: The part of `memory_bytes` that deleted keys take. Recreated keys still count.
@@ -77,7 +82,13 @@ class KeyIndex:
         self._deleted_bytes: dict[int, int] = {}  # by ascending revision; see `deleted_bytes`
 
     def _finish_loading(self, keys: list[bytes], deleted_or_leased: dict[bytes, bytes], newest: bytes) -> None:
-        """Derive the rest of the index from its shards, which hold `keys`. `newest` is the last row's header."""
+        """Derive the rest of the index, after `KeyIndexLoader` has filled the shards.
+
+        Args:
+            keys: All keys in the shards.
+            deleted_or_leased: The header of each key that is deleted or has a lease.
+            newest: The header of the last row.
+        """
         self.last_tombstone_row = int.from_bytes(newest[_ROW])  # the newest row of any kind is an upper bound
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
@@ -187,12 +198,12 @@ class KeyIndex:
             return None
         count = self.count(keys)
         first = bisect_left(self._journal, (row_id_end,))
-        later = len(self._journal) - first
-        if later and later > _JOURNAL_ENTRIES_PER_LOOKUP * (count + self.count_deleted(keys)):
+        later_count = len(self._journal) - first
+        if later_count and later_count > _JOURNAL_ENTRIES_PER_LOOKUP * (count + self.count_deleted(keys)):
             return None
         start, end = keys
         added = sum([delta for _, key, delta in self._journal[first:] if start <= key and (end is None or key < end)])
-        return count - added, later
+        return count - added, later_count
 
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
         """Return up to `size` keys of a lease, in order from `start`."""
@@ -229,30 +240,30 @@ class KeyIndex:
     def set(self, key: bytes, header: bytes) -> None:
         """Store the packed header of the key's newest row."""
         shard = self._shards[hash(key) % _SHARDS]
-        old = shard.get(key)
+        old_header = shard.get(key)
         version, lease, value_length = _VERSION_LEASE_LENGTH.unpack(header)
         is_live = version != 0
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
 
-        if old is not None:  # a tombstone without a predecessor is from a compacted revision
-            self._count_history(key, old, header)
-            if old[_VERSION] == _ZERO:
-                self._subtract_deleted_bytes(old, key)
+        if old_header is not None:  # a tombstone without a predecessor is from a compacted revision
+            self._count_history(key, old_header, header)
+            if old_header[_VERSION] == _ZERO:
+                self._subtract_deleted_bytes(old_header, key)
             else:
-                self.live_bytes -= row_bytes + int.from_bytes(old[_LENGTH])
+                self.live_bytes -= row_bytes + int.from_bytes(old_header[_LENGTH])
         if is_live:
             self.live_bytes += row_bytes + value_length
         else:
             self._add_deleted_bytes(header, len(key) + _KEY_OVERHEAD_BYTES)
 
-        if old is None:
+        if old_header is None:
             self.memory_bytes += len(key) + _KEY_OVERHEAD_BYTES
             if is_live:
                 self._live.add(key)
                 self._add_to_journal(header, key, 1)
             else:
                 self._deleted.add(key)
-        elif is_live == (old[_VERSION] == _ZERO):  # the key is being deleted or recreated
+        elif is_live == (old_header[_VERSION] == _ZERO):  # the key is being deleted or recreated
             source, target = (self._deleted, self._live) if is_live else (self._live, self._deleted)
             source.remove(key)
             target.add(key)
@@ -260,12 +271,15 @@ class KeyIndex:
             self._add_to_journal(header, key, 1 if is_live else -1)
         shard[key] = header
 
-        old_lease = _ZERO if old is None else old[_LEASE]
+        old_lease = _ZERO if old_header is None else old_header[_LEASE]
         if lease != old_lease:
             self._change_lease(key, old_lease, lease)
 
     def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
-        """Add to the history's size the row `old` unless it is a tombstone, and the new row if it is a tombstone."""
+        """Add to the history's size when the row `header` supersedes the row `old`.
+
+        A tombstone counts as history when it is written, and any other row when it is superseded.
+        """
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
         revision = int.from_bytes(header[_REVISION])
         if old[_VERSION] != _ZERO:
@@ -306,10 +320,10 @@ class KeyIndex:
         value_bytes = 0
         for key, tombstone in zip(keys, tombstones, strict=True):
             shard = shards[hash(key) % _SHARDS]
-            old = shard.pop(key)
-            value_bytes += int.from_bytes(old[_LENGTH])
-            if old[_LEASE] != _ZERO:
-                self._change_lease(key, old[_LEASE], _ZERO)
+            old_header = shard.pop(key)
+            value_bytes += int.from_bytes(old_header[_LENGTH])
+            if old_header[_LEASE] != _ZERO:
+                self._change_lease(key, old_header[_LEASE], _ZERO)
             shard[key] = tombstone
             remove(key)
             add(key)
@@ -327,6 +341,7 @@ class KeyIndex:
         self.history_in_database.add(old_row_bytes + tombstone_bytes, revision)
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
+        """Add `size_bytes` to the total that `deleted_bytes` reports for the tombstone's revision."""
         sizes = self._deleted_bytes
         revision = int.from_bytes(tombstone[_REVISION])
         # When a new revision begins, drop the previous revision's total if it is small.
@@ -335,6 +350,7 @@ class KeyIndex:
         sizes[revision] = sizes.get(revision, 0) + size_bytes
 
     def _subtract_deleted_bytes(self, tombstone: bytes, key: bytes) -> None:
+        """Take `key` out of the total that `deleted_bytes` reports for the tombstone's revision."""
         sizes = self._deleted_bytes
         revision = int.from_bytes(tombstone[_REVISION])
         if revision in sizes:
@@ -343,12 +359,14 @@ class KeyIndex:
                 del sizes[revision]
 
     def _extend_journal(self, first_header: bytes, keys: list[bytes], delta: int) -> None:
-        first = int.from_bytes(first_header[_ROW])
-        self._journal += zip(range(first, first + len(keys)), keys, repeat(delta))
+        """Record the creation (`delta` 1) or deletion (-1) of `keys`, in consecutive rows from `first_header` on."""
+        first_row = int.from_bytes(first_header[_ROW])
+        self._journal += zip(range(first_row, first_row + len(keys)), keys, repeat(delta))
         self._journal_bytes += sum(map(len, keys)) + len(keys) * _JOURNAL_ENTRY_BYTES
         self._trim_journal()
 
     def _change_lease(self, key: bytes, old: bytes, new: bytes) -> None:
+        """Move `key` from the packed lease id `old` to `new`. `_ZERO` means no lease."""
         if old != _ZERO:
             self._leased.remove(old + key)
             self.detached_leases[int.from_bytes(old, signed=True)] = None
@@ -358,6 +376,7 @@ class KeyIndex:
             self.memory_bytes += len(key) + _LEASE_OVERHEAD_BYTES
 
     def _add_to_journal(self, header: bytes, key: bytes, delta: int) -> None:
+        """Record that the row `header` created (`delta` 1) or deleted (-1) the key."""
         journal = self._journal
         row = int.from_bytes(header[_ROW])
         journal.append((row, key, delta))
@@ -378,14 +397,14 @@ class KeyIndex:
         count = bisect_left(self._journal, (row_id_end,))
         if not count:
             return
-        oldest = self._journal[:count]
+        discarded_entries = self._journal[:count]
         del self._journal[:count]
-        last_row, _, _ = oldest[-1]
+        last_row, _, _ = discarded_entries[-1]
         self._journal_start = last_row + 1
-        self._journal_bytes -= sum([len(key) for _, key, _ in oldest]) + count * _JOURNAL_ENTRY_BYTES
+        self._journal_bytes -= sum([len(key) for _, key, _ in discarded_entries]) + count * _JOURNAL_ENTRY_BYTES
 
     def on_collected(self, revision: int) -> None:
-        """Stop counting the history that a compaction at `revision` frees, because it has been deleted."""
+        """Stop counting the history up to `revision`, because garbage collection has deleted it."""
         self.history_in_database.on_collected(revision)
         self.history_in_index.on_collected(revision)
 
@@ -431,16 +450,16 @@ class KeyIndexLoader:
         for key, header, (version, lease, length) in zip(keys, headers, fields, strict=True):
             shard = shards[hash(key) % _SHARDS]
             value_bytes += length
-            old = shard.setdefault(key, header)
-            if old is header:  # this is the key's first row
+            old_header = shard.setdefault(key, header)
+            if old_header is header:  # this is the key's first row
                 add_key(key)
             else:
                 shard[key] = header
-                old_length = from_bytes(old[_LENGTH])
+                old_length = from_bytes(old_header[_LENGTH])
                 value_bytes -= old_length
                 was_deleted_or_leased = deleted_or_leased.pop(key, None)
                 if was_deleted_or_leased or not version:
-                    count_history(key, old, header)
+                    count_history(key, old_header, header)
                 else:  # `count_history`, inlined: a million old versions load in 0.6 s instead of 1.0
                     history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
                     if history.total_bytes >= history.next_mark_bytes:
@@ -468,6 +487,7 @@ def load_key_index(pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]]) -> 
 
 
 def _first(keys: "SortedList[bytes]", span: Interval, size: int, *, descending: bool = False) -> list[bytes]:
+    """Return up to `size` of the keys in `span`, starting from its end if `descending` is set."""
     if span.end is not None and span.end <= span.start:
         return []
     return list(islice(keys.irange(span.start, span.end, inclusive=(True, False), reverse=descending), size))

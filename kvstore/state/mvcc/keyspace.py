@@ -1,8 +1,11 @@
 """The MVCC key space: the append-only table of changes, and the index that finds keys in it.
 
-The index has the packed header of each key's newest row. A read at an older revision starts from the current index and
-corrects only the keys that have changed since, by following their rows' links backwards. The revision is converted to
-an exclusive bound on row ids by bisection.
+A *row* is one change of a key, and its *header* is the row without its key and value (see `history_table`). The row of
+a deletion is a *tombstone*, and has version 0. The index has the packed header of each key's newest row.
+
+A read at an older revision first converts the revision, by bisection, to `row_id_end`: the id of the first row that is
+too new. The read then starts from the current index. For each key that has changed since, it follows the links between
+the key's rows back to the last row before `row_id_end`.
 
 A *write transaction* consists of the writes between two `end_write_txn` calls. They share a new revision.
 """
@@ -32,7 +35,7 @@ _PAGE_BYTES = 1 << 20
 _CACHED_ROW_ID_ENDS_MAX = 1024
 
 _ABSENT: Final = (b"", 0, 0, 0, 0)  # what `get` returns for an absent key
-_NO_HEADER: Final = (0,) * len(RowHeader._fields)
+_NO_HEADER: Final = (0,) * len(RowHeader._fields)  # stands in for the previous header of a key without rows
 _unpack = ROW_HEADER.unpack
 
 
@@ -91,7 +94,8 @@ class Keyspace:
             raise FutureRevision
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
-        self.index.history_in_database.mark(self.revision)  # so that compacting everything leaves exactly nothing
+        # Record the history's exact size, so that compacting at the current revision reports a size of exactly 0.
+        self.index.history_in_database.mark(self.revision)
 
     def bump_revision_to(self, revision: int) -> None:
         """Advance to `revision` and mark all earlier history compacted.
@@ -106,7 +110,7 @@ class Keyspace:
 
     @contextmanager
     def pin(self, revision: int) -> Iterator[None]:
-        """Keep the rows that `revision` and later ones need, even if they are compacted meanwhile."""
+        """Keep garbage collection from deleting the rows that reads at `revision` or later need, in a `with` block."""
         self._pins[revision] += 1
         try:
             yield
@@ -134,7 +138,10 @@ class Keyspace:
         return value_of(self.rows.record(header.row), header.value_length)
 
     def get(self, key: bytes, *, as_record: bool = False) -> tuple[bytes, int, int, int, int]:
-        """Return (value, create revision, mod revision, version, lease). An absent key has version 0."""
+        """Return (value, create revision, mod revision, version, lease). An absent key has version 0.
+
+        With `as_record`, the first item is the whole encoded key-value pair instead of the value.
+        """
         packed = self.index.get(key)
         if packed and self.rows.next_row_id > self._first_unfinished_row:  # hide the write transaction in progress
             (packed,) = finish(self._walk_back([packed], self._first_unfinished_row))
@@ -169,7 +176,7 @@ class Keyspace:
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
         yield 1 + len(keys) // 16
-        # A packed header starts with its big-endian row id, so the greatest header is that of the newest row.
+        # A packed header starts with its big-endian row id, so `max` finds the newest row's header.
         if headers and (with_deleted or _unpack(max(headers))[0] >= row_id_end):
             headers = yield from self._walk_back(headers, row_id_end)
             keys = list(compress(keys, headers))
@@ -178,9 +185,10 @@ class Keyspace:
 
     def _walk_back(self, headers: list[bytes], row_id_end: int) -> Resumable[list[bytes]]:
         """Replace each header by its key's last header before row `row_id_end`, or by empty bytes for an absent key."""
+        # Each round takes one step back for all the keys that are still unresolved, and reads their rows together.
         positions: Sequence[int] = range(len(headers))
         while positions:
-            older: dict[int, int] = {}  # position -> the row to look at next
+            next_rows: dict[int, int] = {}  # position -> the row to look at next
             for position in positions:
                 row, _, _, version, _, previous, _, skip_link, _ = _unpack(headers[position])
                 if row < row_id_end:
@@ -190,10 +198,10 @@ class Keyspace:
                     # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
                     headers[position] = b""
                 else:
-                    older[position] = skip_link if skip_link >= row_id_end else previous
+                    next_rows[position] = skip_link if skip_link >= row_id_end else previous
 
-            positions = list(older)
-            older_headers = self.rows.headers(list(older.values()))
+            positions = list(next_rows)
+            older_headers = self.rows.headers(list(next_rows.values()))
             for position, header in zip(positions, older_headers, strict=True):
                 headers[position] = header
             yield (len(positions) + 3) // 4
@@ -202,9 +210,9 @@ class Keyspace:
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
         """Count the keys of an interval that were live before row `row_id_end`. Like `page`, this needs a pin."""
         # The index can often derive the count from its list of recent changes. Otherwise, scan the interval.
-        known = self.index.count_live_before_row(span, row_id_end)
-        if known is not None:
-            count, changes_examined = known
+        index_result = self.index.count_live_before_row(span, row_id_end)
+        if index_result is not None:
+            count, changes_examined = index_result
             yield 1 + changes_examined // 128
             return count
         count = 0
@@ -236,13 +244,15 @@ class Keyspace:
         row_id_end = self._first_unfinished_row
         keys: dict[bytes, None] = {}
         with self.pin(self.revision):
-            for attached in self.lease_key_pages(lease_id):
-                for key, packed in zip(attached, self.index.headers(attached), strict=True):
+            # First take the lease's keys that have not changed since the scan began.
+            for attached_keys in self.lease_key_pages(lease_id):
+                for key, packed in zip(attached_keys, self.index.headers(attached_keys), strict=True):
                     # The header's first field is its row id.
                     if _unpack(packed)[0] < row_id_end:
                         keys[key] = None
                     yield 1 + len(key) // BYTES_PER_WORK_UNIT
 
+            # Then look at the keys that have changed. `replaced` maps each key's last row before the scan to the key.
             for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
                 replaced = {
                     header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
@@ -276,20 +286,21 @@ class Keyspace:
         return self._row_id_ends[revision]
 
     def _bisect(self, revision: int) -> int:
+        """Compute `first_row_id_after` by a binary search over the rows."""
         # The result lies in [low, high].
         low = 1
         high = self.rows.next_row_id
         while low < high:
             middle = (low + high) // 2
             page = self.rows.page(middle, self.rows.next_row_id, rows_max=1, bytes_max=0)
-            found = page[0][1] if page else None
+            header = page[0][1] if page else None
             # Only compacted history may have gaps in its row ids.
-            if found is None or (found.row > middle and found.revision > self.compacted_revision):
+            if header is None or (header.row > middle and header.revision > self.compacted_revision):
                 raise StateCorrupt(f"row {middle} is missing")
-            if found.revision > revision:
+            if header.revision > revision:
                 high = middle
             else:
-                low = found.row + 1
+                low = header.row + 1
         return low
 
     # Writing
@@ -304,12 +315,14 @@ class Keyspace:
     ) -> None:
         """Append a row, and make it the key's newest in the index.
 
-        By default the row is a put in the write transaction in progress. A tombstone or an imported pair states its
-        create revision and version. `RowHeader` explains the links to the key's earlier rows.
+        By default the row is a put in the write transaction in progress. For a tombstone or an imported pair, the
+        caller passes `revision`, and passes the create revision and the version as `created_and_version`. `RowHeader`
+        explains the links to the key's earlier rows.
         """
         revision = revision or self.revision + 1
-        old = self.index.get(key)
-        old_fields = _NO_HEADER if old is None else _unpack(old)  # a plain tuple, which is faster than a `RowHeader`
+        old_header = self.index.get(key)
+        # A plain tuple is faster than a `RowHeader`.
+        old_fields = _NO_HEADER if old_header is None else _unpack(old_header)
         previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = old_fields
         if created_and_version is None:
             create_revision = create_revision or revision
@@ -346,13 +359,13 @@ class Keyspace:
         """Append puts of distinct keys. This is faster than calling `put` for each."""
         self.put_count += len(keys)
         revision = self.revision + 1
-        old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
-        created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]
-        versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old]
-        records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
-        headers = self._extend(keys, values, records, old, (created, versions, leases))
+        old_headers = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
+        create_revisions = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old_headers]
+        versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old_headers]
+        records = list(map(encode_record, keys, values, create_revisions, repeat(revision), versions, leases))
+        headers = self._extend(keys, values, records, old_headers, (create_revisions, versions, leases))
 
-        if old.count(_NO_HEADER) == len(keys) and not any(leases):
+        if old_headers.count(_NO_HEADER) == len(keys) and not any(leases):
             self.index.add_new_keys_without_lease(keys, headers, value_bytes=sum(map(len, values)))
         else:
             for key, header in zip(keys, headers, strict=True):
@@ -377,8 +390,8 @@ class Keyspace:
         else:
             zeros = [0] * len(keys)
             records = encode_tombstones(keys, revision)
-            old = map(_unpack, self.index.headers(keys))
-            tombstones = self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros))
+            old_headers = map(_unpack, self.index.headers(keys))
+            tombstones = self._extend(keys, [b""] * len(keys), records, old_headers, (zeros, zeros, zeros))
             self.index.delete(keys, tombstones)
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
 
@@ -403,7 +416,12 @@ class Keyspace:
         old_headers: Iterable[tuple[int, ...]],
         new: tuple[list[int], list[int], list[int]],
     ) -> list[bytes]:
-        """Write and hash rows, and return their packed headers. `new` has create revisions, versions and leases."""
+        """Append one row per key to the table, but not to the index, and return the packed headers.
+
+        Args:
+            old_headers: The unpacked header of each key's previous row, or `_NO_HEADER`.
+            new: The create revisions, the versions and the leases of the new rows.
+        """
         previous, *_, old_skip_links, old_skip_counts = zip(*old_headers, strict=True)
         links = zip(previous, old_skip_links, old_skip_counts, strict=True)
         skip_links = [skip_link if skip_count else row for row, skip_link, skip_count in links]

@@ -1,6 +1,7 @@
 """Range reads with all options of etcd's `KV.Range`.
 
-The key index supplies the keys and their headers. Counts, filters and `keys_only` need nothing else. Records are
+The key index supplies the keys and their *headers*, which hold each key's revisions, version and lease. Counts, filters
+and `keys_only` need nothing else. Values come from *records*, the stored and already encoded key-value pairs, which are
 concatenated into a response without being parsed.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
@@ -25,12 +26,13 @@ from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
-_PAGE_ROWS = 1000
-_PAGE_BYTES = 1 << 20
+_PAGE_ROWS = 1000  # the most keys that are examined in one step
+_PAGE_BYTES = 1 << 20  # the approximate size of one item of `RangeScan.parts`
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 _UNLIMITED: Final = 2**63
 
 _ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # unpacks only `row` and `value_length` of a `ROW_HEADER`
+# The field of `RowHeader` for each sort target other than the key and the value.
 _SORT_FIELDS: Final[dict[int, str]] = {
     RangeRequest.VERSION: "version",
     RangeRequest.CREATE: "create_revision",
@@ -64,7 +66,7 @@ class RangeScan:
         current_revision: int | None = None,
         bytes_max: int | None = None,
     ) -> None:
-        self._current = current_revision or keyspace.visible_revision
+        self._current = current_revision or keyspace.visible_revision  # the revision for the response's header
         keyspace.check_readable(request.revision, current=self._current)
         self.parts: list[bytes] = []
         self.response_bytes = 0
@@ -73,7 +75,7 @@ class RangeScan:
         self._revision = request.revision if request.revision > 0 else self._current
         self._row_id_end = keyspace.first_row_id_after(self._revision)  # rows from this id on are too new
         self._bytes_max = bytes_max
-        self._remaining = request.limit if request.limit > 0 else _UNLIMITED
+        self._remaining = request.limit if request.limit > 0 else _UNLIMITED  # pairs that may still be returned
         self._more = False
         self._count = 0
 
@@ -123,6 +125,7 @@ class RangeScan:
             self.response_bytes = len(key) + header.value_length + ITEM_OVERHEAD_BYTES
 
     def _read_by_key(self, rest: Interval | None) -> Resumable[None]:
+        """Read the interval `rest` in key order, page by page, until the interval ends or the response is full."""
         descending = self._request.sort_order == RangeRequest.DESCEND
         size = self._remaining + 1  # one more key shows whether to set `more`
         while rest is not None and not self._more:
@@ -179,7 +182,7 @@ class RangeScan:
     def _page(
         self, span: Interval, size: int, *, descending: bool = False
     ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
-        """Examine up to `size` keys. Return those that pass the filters, their headers, and the rest of `span`."""
+        """Examine up to `size` keys. Return the keys that pass the filters, their headers, and the rest of `span`."""
         keys, headers, rest = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
         if has_revision_filters(self._request):
             matches = match_filters(self._request, headers)
@@ -201,7 +204,7 @@ class RangeScan:
         keys_only = self._request.keys_only
         rows, lengths = zip(*_ROW_AND_VALUE_LENGTH.iter_unpack(b"".join(headers)), strict=True)
         sizes = map(len, keys) if keys_only else map(add, map(len, keys), lengths)
-        offsets = list(accumulate(sizes, initial=0))
+        offsets = list(accumulate(sizes, initial=0))  # `offsets[i]` is the total size of the first i pairs
 
         start = 0
         while start < len(keys):
@@ -256,5 +259,6 @@ def has_revision_filters(request: RangeRequest) -> bool:
 
 
 def _without_value(key: bytes, header: RowHeader | tuple[int, ...]) -> bytes:
+    """Encode a record with an empty value, for a `keys_only` response."""
     _, revision, create_revision, version, lease = header[:5]
     return encode_record(key, b"", create_revision, revision, version, lease)

@@ -1,16 +1,19 @@
-"""The operations of a transaction that etcd lacks, called *extensions*. Each has one module with all of its rules.
+"""The operations of a transaction that etcd lacks, called *extensions*.
+
+Each extension has one module with its *rules*: how the operation is validated, authorized, executed and counted against
+the quota.
 
 To add an operation NAME:
 
 1. Add the fields `request_NAME` to `RequestOp` and `response_NAME` to `ResponseOp` in `protos/kvproto/etcd/rpc.proto`,
    and run `make protos`.
 2. Write the module `NAME.py` here, with a subclass of `base.Extension` whose instance is `RULES`. `count.py` is an
-   example that reads, and `increment.py` one that writes.
+   example that reads, and `increment.py` is an example that writes.
 3. Raise `LATEST_CLUSTER_VERSION` in `kvstore/system/versions.py`, and return it from `required_version`: a node that
    lacks the operation would reject it and diverge. A test reminds you.
 
 A missing module or rule is an error when this package is imported. `tests/state/differential` and
-`tests/callers/test_every_call.py` find the operation by its fields, and check what it does against its rules.
+`tests/callers/test_every_call.py` find the operation by its fields, and check that its behaviour matches its rules.
 """
 
 from importlib import import_module
@@ -44,3 +47,5 @@ EXTENSIONS: Final = {f"request_{name}": rules for name, rules in _RULES.items()}
 """The rules of each extension, by its field in `RequestOp`."""
 
 RESPONSE_FIELDS: Final = {f"request_{name}": f"response_{name}" for name in _RULES}
+"""The field of each extension in `ResponseOp`, by its field in `RequestOp`.
+"""

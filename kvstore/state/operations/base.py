@@ -1,12 +1,14 @@
-"""The rules that every extension must state. They have no defaults, so that none can be forgotten.
+"""The base class of extensions. Its methods, the extension's *rules*, are all abstract, so none can be forgotten.
 
-What an extension writes depends on the stored data. So that a rejection still needs no rollback, it runs on a
-`WriteSet` while the transaction is planned, and its writes reach the key space when the transaction is executed. It
-sees the state before the transaction, and no other operation may write the same keys. Its request and its response must
-be small: values are written and read with etcd's operations, for which the node reserves memory.
+A transaction runs in two phases, so that a rejection needs no rollback: *planning* checks it without writing, and
+*execution* writes. An extension's writes depend on the stored data, so the extension runs during planning and collects
+its writes in a `WriteSet`. Execution then applies those writes to the key space.
 
-All replicas must get the same answers from these rules, also when they replay the log of an earlier release
-(Determinism). The exception is `required_version`, which only the node that receives a request asks.
+An extension sees the state before the transaction, and no other operation may write the same keys. An extension's
+request and response must be small. Large values belong in etcd's operations, for which the node reserves memory.
+
+All replicas must get the same answers from these rules, also when they replay the log of an earlier release (the
+invariant *Determinism*). The exception is `required_version`, which is called only on the node that receives a request.
 """
 
 from abc import ABC, abstractmethod
@@ -41,7 +43,7 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
 
     @abstractmethod
     def required_version(self, request: RequestT) -> int:
-        """Return the cluster version that added the operation, or the newest of the fields that the request uses.
+        """Return the lowest cluster version that supports both the operation and all fields that the request uses.
 
         Until the cluster has reached that version, the request is refused before it enters the log, which the previous
         release must still be able to apply. Return 0 if the first release supports the request.
@@ -64,4 +66,4 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
 
     @abstractmethod
     def new_rows(self, request: RequestT) -> list[NewRow]:
-        """Estimate the rows that count against the quota. A request with none is applied even if the store is full."""
+        """Estimate the rows that count against the quota. A request without rows is applied even in a full store."""

@@ -1,4 +1,8 @@
-"""Counting the keys of a range in a transaction, from the index alone. A range would pay for each key."""
+"""The extension that counts the keys of a range within a transaction.
+
+The count comes from the key index alone, and is charged as one key. A range would be charged for each key.
+`kvstore.state.operations.base.Extension` documents the methods.
+"""
 
 from typing import Final
 
@@ -23,7 +27,7 @@ class CountRules(Extension[RangeRequest, RangeResponse]):
         return Access(request.key or smallest_key, request.range_end, reads=True, writes=False)
 
     def plan(self, write_set: WriteSet, request: RangeRequest) -> RangeResponse:
-        write_set.budget.charge_access(0)
+        write_set.budget.charge_access(0)  # one key, and no bytes
         keys = interval(request.key, request.range_end)
         return RangeResponse(count=write_set.keyspace.index.count(keys))
 

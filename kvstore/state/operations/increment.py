@@ -15,13 +15,13 @@ from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.operations.base import Access, Extension, NewRow
 from kvstore.state.write_set import WriteSet
 
-_VALUES: Final = range(-(2**63), 2**63)
+_VALUES: Final = range(-(2**63), 2**63)  # the values that a counter can hold
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
-_DECIMAL_BYTES_MAX: Final = 20
+_DECIMAL_BYTES_MAX: Final = 20  # a sign and 19 digits
 
 
 class IncrementRules(Extension[IncrementOp, IncrementResult]):
-    """Adds to a counter, which keeps its lease. `check` and `access` also serve for the command."""
+    """Adds to a counter, which keeps its lease. `check` and `access` also accept the `Increment` command."""
 
     def required_version(self, request: IncrementOp) -> int:
         return 0
@@ -49,7 +49,11 @@ RULES: Final = IncrementRules()
 
 
 def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementResponse:
-    """Apply the command, or raise `RequestRejected` without writing."""
+    """Apply the `Increment` command, or raise `RequestRejected` without writing.
+
+    Each of the command's deltas is a put with its own revision. A delta that would overflow is skipped, and its index
+    is listed in the response's `overflowed`.
+    """
     RULES.check(request)
     key = request.key
     value = _read(keyspace, key)
@@ -76,7 +80,7 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
 
 
 def new_rows_of_increment(request: Increment) -> list[NewRow]:
-    """Estimate what the command counts against the quota."""
+    """Estimate the rows that the command counts against the quota: one per delta, and one for a new lease."""
     rows = [NewRow(request.key, 0)] * len(request.deltas)
     if request.HasField("lease_if_missing"):
         rows.append(NewRow(b"", 0))
@@ -84,7 +88,7 @@ def new_rows_of_increment(request: Increment) -> list[NewRow]:
 
 
 def _read(keyspace: Keyspace, key: bytes) -> int:
-    """Return a counter's value, or raise `NotAnInteger`."""
+    """Return a counter's value, which is 0 for an absent key, or raise `NotAnInteger`."""
     header = keyspace.live_header(key)
     if header is None:
         return 0

@@ -1,4 +1,8 @@
-"""Granting a lease in a transaction, so that a put with a TTL, or a lock, is one write."""
+"""The extension that grants a lease within a transaction.
+
+With it, a client can put a key with a TTL, or take a lock, in a single write. `kvstore.state.operations.base.Extension`
+documents the methods.
+"""
 
 from typing import Final
 
@@ -16,7 +20,7 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
         return 0
 
     def check(self, request: LeaseGrantRequest) -> None:
-        pass  # as for etcd's grant, the id and the TTL are checked when it is applied
+        pass  # `plan` checks the id and the TTL, just as etcd's own grant is checked when it is applied
 
     def access(self, request: LeaseGrantRequest) -> Access:
         return Access(b"", b"", reads=False, writes=False)  # as in etcd, every user may grant a lease
@@ -24,13 +28,13 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
     def plan(self, write_set: WriteSet, request: LeaseGrantRequest) -> LeaseGrantResponse:
         if request.ID in write_set.leases:
             raise LeaseExists
-        write_set.budget.charge_access(0)
+        write_set.budget.charge_access(0)  # a grant costs as much as one key of no bytes
         ttl_s = write_set.keyspace.leases.check_grant(request.ID, request.TTL)
         write_set.leases[request.ID] = ttl_s, request.ends_with_keys
         return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
 
     def new_rows(self, request: LeaseGrantRequest) -> list[NewRow]:
-        return [NewRow(b"", 0)]
+        return [NewRow(b"", 0)]  # a lease counts as one empty row
 
 
 RULES: Final = LeaseGrantRules()

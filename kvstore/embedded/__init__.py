@@ -1,4 +1,12 @@
-"""Opens a data directory like a file: runs a node for it in a child process, and returns a client of that node."""
+"""`kvstore.open` and `kvstore.open_async`, with which an application opens a data directory like a file.
+
+Each runs a node for the directory in a child process, or shares a node that is already running, and returns a client.
+
+- `node` starts, shares and supervises the process.
+- `settings` converts keyword arguments to the node's configuration.
+- `clients` ties the node's lifetime to the client's.
+- `local_reads` answers gets without calling the node.
+"""
 
 # ruff: noqa: A001  # `open`, as in `shelve` and `dbm`
 
@@ -18,6 +26,7 @@ else:
 
 __all__ = ["OpenError", "PendingClient", "open", "open_async"]
 
+# The keyword arguments that configure the client. All others configure the node.
 _CLIENT_OPTIONS: Final = ("timeout", "exactly_once", "user", "password", "values")
 
 
@@ -94,6 +103,7 @@ class PendingClient(Generic[V]):
 
 
 def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: bool) -> "Client | AsyncClient":
+    """Start or attach to the directory's node, and return a client of it. On failure, release the node again."""
     options: dict[str, Any] = {name: settings.pop(name) for name in _CLIENT_OPTIONS if name in settings}
     with ExitStack() as on_failure:
         node = on_failure.enter_context(EmbeddedNode(path, settings))

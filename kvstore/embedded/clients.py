@@ -1,4 +1,9 @@
-"""Clients that keep an embedded node running until they are closed or garbage collected."""
+"""The clients that `kvstore.open` and `kvstore.open_async` return.
+
+They are ordinary `kvclient` clients with three additions. They keep the embedded node running until they are closed or
+garbage-collected, they check that each new connection leads to the right node, and they answer gets locally where
+possible (see `local_reads`).
+"""
 
 import asyncio
 import weakref
@@ -18,7 +23,8 @@ class EmbeddedClient(Client):
         self._node = node
         self._inner._context.check_connection = node.check_connection  # noqa: SLF001
         self._reads = _read_locally(self._inner, node, is_async=False)
-        # Namespaces, watches and leases refer to the dispatcher, not to the client.
+        # Namespaces, watches and leases can outlive the client, but keep its dispatcher alive. So release the node only
+        # when the dispatcher is garbage-collected.
         weakref.finalize(self._dispatcher, node.release).atexit = False
 
     def close(self) -> None:
@@ -38,7 +44,8 @@ class EmbeddedAsyncClient(AsyncClient):
         self._node = node
         self._context.check_connection = node.check_connection
         self._reads = _read_locally(self, node, is_async=True)
-        # Watches and leases refer to the connections, not to the client.
+        # Watches and leases can outlive the client, but keep its connections alive. So release the node only when the
+        # connections are garbage-collected.
         weakref.finalize(self._connections, node.release).atexit = False
 
     async def close(self) -> None:
@@ -52,6 +59,7 @@ class EmbeddedAsyncClient(AsyncClient):
 
 
 def _read_locally(client: AsyncClient[Any], node: EmbeddedNode, *, is_async: bool) -> EmbeddedReads:
+    """Create the local reader, and attach it to `client` unless the client logs in with a user name."""
     reads = EmbeddedReads(node, is_async=is_async)
     if not client._context.credentials.user:  # noqa: SLF001  # only the node can judge a password
         client._local_reads = reads  # noqa: SLF001

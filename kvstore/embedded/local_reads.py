@@ -1,43 +1,49 @@
 """Linearizable gets without a call to the node of an embedded store.
 
-The node publishes a table with a cell for each key, which holds the id of the key's newest row
-(`kvstore.system.row_table`). A client keeps *entries*: a key's pair, together with the value that its cell had before
-the pair was read, from `state.db` or from the node. A read collects entries, tests the table's lock, and then compares
-their cells again. If the lock is held and no cell has changed, it returns the pairs. Otherwise it asks the node.
+The node publishes a table in shared memory (`kvstore.system.row_table`), and holds a lock on the table for as long as
+clients may use it. Each key has a *cell* in the table, which holds the id of the key's newest row in `state.db`.
+
+A client caches *entries*. An entry is a key-value *pair*, read from `state.db` or from the node, together with the
+value that the key's cell had before the pair was read. A local read collects the entries of its keys, tests the table's
+lock, and then reads the cells again. If the lock is held and no cell has changed, the read returns the pairs. Otherwise
+it asks the node.
 
 Why this is linearizable
 ------------------------
-Let a write take effect when the node has applied its whole transaction, which is before anyone can see it, and a local
-read at its test of the lock.
+Define a write to take effect when the node has applied its whole transaction, which is before anyone can see it. Define
+a local read to take effect when it tests the lock.
 
 1. *While the lock is held, writes take effect only in this node.* The node takes the lock as the only member, after a
-   linearizable read, and releases it before it sends anything to a second one. It is a POSIX lock, which the kernel
-   releases before the lock on the directory, so no successor of any release has started while it is held. A table is
-   never published again once its lock was released. The node also releases it when it stops serving, and before it
-   acknowledges that authentication is on.
+   linearizable read, and releases it before it sends anything to a second member. It is a POSIX lock, which the kernel
+   releases before the lock on the directory. So no later node, of any version, has started while the lock is held. A
+   table is never published again once its lock was released. The node also releases the lock when it stops serving, and
+   before it acknowledges that authentication is on.
 2. *The node changes a key's cell before a write of the key takes effect,* and a cell never returns to an earlier value.
 3. *An entry's pair has taken effect, and is at least as new as the row in its cell.* `state.db` holds only whole
    transactions. The row's slot was decided before the node was asked, so the node's answer includes it. An empty cell
    means that the key has no row.
 
-The pairs had taken effect before the test (3). The cells were unchanged after it, so no later write of these keys had
-taken effect (1, 2). All the pairs were therefore current at the test, which also rules out half a transaction. As with
-the node, a write that has not returned yet is concurrent, even if it is the same client's.
+The pairs had taken effect before the test (3). The cells were unchanged after the test, so no later write of these keys
+had taken effect (1, 2). All the pairs were therefore current at the test, which also rules out seeing half a
+transaction. A write that has not returned yet is concurrent with the read, even if the same client made it. That is
+equally true of a read through the node.
 
-No clock is part of this. The table's deadline only sends more reads to the node: a frozen node expires no leases, and
-its users must not go on seeing their keys. A dead node holds no lock, and the users' supervision restarts it.
+The argument does not rely on clocks. The table does have a deadline, but its expiry only sends more reads to the node.
+The deadline exists because a frozen node expires no leases, and clients must not go on seeing the keys of those leases.
+A dead node holds no lock, and `EmbeddedNode` restarts it.
 
 Memory order: cells are aligned words, which a 64-bit process loads and stores whole. CPython releases and retakes the
-GIL around a system call, which orders the accesses before it with those after it, on ARM too. Whatever reveals a write
-(a response, an event, a row in the file) or a new table passes through a system call that the node makes after storing
-the cells. The reader's test of the lock is a system call between learning of that and the comparison of the cells.
+GIL around a system call, which orders the memory accesses before and after the call, on ARM too. The node stores the
+cells before the system call that reveals a new table or a write (in a response, an event or the file). The reader's
+test of the lock is also a system call, and comes after it has learned of the write and before it compares the cells.
 
 Why reading `state.db` is safe
 ------------------------------
-The client opens it as `immutable`, so SQLite takes no lock, maps nothing and ignores the WAL. A reader thus cannot hold
-up, run or recover a checkpoint, wherever it is frozen, and has no lock to lose by a fork or a close. In turn it may see
-stale or torn pages. But it asks only for a row by its id, rows never change, and their checksums cover the id: it gets
-the right row or none. SQLite defers closing the file while another connection of the process has locks on it.
+The client opens the file as `immutable`, so SQLite takes no lock, maps nothing and ignores the WAL. A reader thus
+cannot hold up, run or recover a checkpoint, even if it is frozen, and has no lock to lose by a fork or a close. The
+price is that the reader may see stale or torn pages. But it asks only for a row by its id, rows never change, and their
+checksums cover the id. So the reader gets the right row or no row. SQLite defers closing the file while another
+connection of the process has locks on it.
 """
 
 import asyncio
@@ -73,6 +79,8 @@ _lock = _new_reentrant_lock()
 
 
 class _Entry(NamedTuple):
+    """A cached read. `cell` is the cell's value before `kv` was read, and `kv` is None if the key did not exist."""
+
     cell_index: int
     cell: int
     kv: KeyValue | None
@@ -93,7 +101,8 @@ class _Rows:
         self._node = node
         self._uri = f"{node.state_db.as_uri()}?immutable=1&mode=ro"
         self._connection: sqlite3.Connection | None = None
-        self._end = 0  # the connection's cached pages predate the rows from this id on
+        # `checkpointed_end` when the connection was opened. Its cached pages may lack the rows from this id on.
+        self._end = 0
 
     def read(self, row: int, *, checkpointed_end: int) -> KeyValue | None:
         """Return a row as a pair, which has version 0 for a tombstone, or None if it is missing or damaged."""
@@ -109,13 +118,13 @@ class _Rows:
                         self.close()
                         return None
                     self._end = checkpointed_end
-                found = try_read_row(self._connection, row)
+                stored_row = try_read_row(self._connection, row)
             except (sqlite3.Error, UnicodeDecodeError):
-                found = None
-            if found is None:
+                stored_row = None
+            if stored_row is None:
                 self.close()  # its cached pages may be the cause
                 return None
-        key, header, value = found
+        key, header, value = stored_row
         return KeyValue(key, value, header.create_revision, header.revision, header.version, header.lease)
 
     def close(self) -> None:
@@ -174,20 +183,21 @@ class EmbeddedReads:
         self._node = node
         self._is_async = is_async
         self._cache: _Cache | None = None
+        # The earliest time of the next search for a table.
         self._search_at = -math.inf
         self._is_closed = False
         self._keys_until_pause = _KEYS_PER_PAUSE
         process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the table, whose descriptors a daemon is about to close."""
+        """Forget the table in a forked child, which may be about to close all its descriptors. Return the old cache."""
         inherited = self._cache
         self._cache = None
         self._search_at = -math.inf
         return inherited
 
     def close(self) -> None:
-        """Leave all further reads to the client, which refuses them."""
+        """Stop answering reads. They then take the client's ordinary path, where a closed client refuses them."""
         self._is_closed = True
         self._cache = None
 
@@ -215,6 +225,7 @@ class EmbeddedReads:
         if entries is not None and table.is_valid() and all(table.words[index] == cell for index, cell, _ in entries):
             return [entry.kv for entry in entries]
 
+        # Read the cells before asking the node, so that each answer is at least as new as its cell.
         cells = [table.find_cell(key) for key in keys]
         kvs = await ask_node()
         for key, (index, cell), kv in zip(keys, cells, kvs, strict=True):
@@ -242,6 +253,7 @@ class EmbeddedReads:
         return entries
 
     async def _pause(self) -> None:
+        """Let other asyncio tasks or greenlets run."""
         if self._is_async:
             await asyncio.sleep(0)
         elif process.uses_gevent():
@@ -259,6 +271,7 @@ class EmbeddedReads:
         return cache
 
     def _search(self) -> _Cache | None:
+        """Look for the node's table, and return an empty cache for it or None. Failed searches are rate-limited."""
         if monotonic_clock() < self._search_at:
             return None
         table = self._node.open_row_table()

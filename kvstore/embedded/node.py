@@ -1,15 +1,19 @@
 """Starts, shares and supervises the `kv-server` process of an embedded store.
 
-The users of a directory coordinate only through file locks, which the kernel releases however a process ends:
+Each call of `kvstore.open` creates an `EmbeddedNode`, which is one *user* of the directory. The users may be in
+different processes. They coordinate only through file locks, which the kernel releases however a process ends:
 
-- Each user owns the directory (`kvstore.system.owners`), and the node stops when no owner is left.
-- `embedded.toml` says how the node was started. The node has it as its standard input, and so keeps it locked for as
-  long as it lives. Each user polls that lock.
+- Each user holds a shared lock on `owners.lock`, which makes it an *owner* (`kvstore.system.owners`). The node stops
+  when no owner is left.
+- `embedded.toml` says how the node was started. The node inherits the locked file as its standard input, and so keeps
+  it locked for as long as it lives. Each user polls that lock to see whether the node is running.
 - `node.lock` gives one user at a time the *turn* to start or replace the node. No user is special.
 
-The directory also gets `settings.toml`, with the settings of the last successful `open`, as well as `node.log` and the
-socket, `node.sock`. No other user can write to the directory or change where its path leads
-(`kvstore.system.safe_paths`), and none can open a file in it, so none can take one of these locks.
+The directory also gets `node.log`, the socket `node.sock`, and `settings.toml`, which holds the *kept* settings of the
+last successful `open`.
+
+No other Unix account can write to the directory, redirect its path (`kvstore.system.safe_paths`) or open a file in it.
+So no other account can take any of these locks.
 """
 
 import _thread
@@ -64,24 +68,31 @@ _POLL_INTERVAL_S: Final = 0.1
 _RESTART_DELAY_MAX_S: Final = 5.0
 _LOG_BYTES_MAX: Final = 10 << 20  # a larger log is renamed at the next start
 _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macOS
-# For the sockets of directories with longer paths. Not $TMPDIR, which may be long too.
+# A socket goes here if its path in the data directory would be too long. $TMPDIR is not used, as it may be long too.
 _SOCKETS_PREFIX: Final = "/tmp/kvstore-"  # noqa: S108  # checked by `_try_to_make_private`
 _KEPT_SETTINGS: Final = "settings.toml"
 _RELEASE_PREFIX: Final = "# release "
+# The store counts as deleted once none of these files exists.
 _STORE_FILES: Final = ("acceptor.db", "high-water", "state.db", _KEPT_SETTINGS)
+# The names of files that kvstore itself creates.
 _OWN_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|(owners\.)?lock|embedded\.toml"
     r"|reset-root-password(\.tmp)?"
 )
-# What else a directory can hold before it has an acceptor log.
+# Other files that a directory may hold before it has an acceptor log.
 _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")
 
-_nodes: set["EmbeddedNode"] = set()  # those that this process uses
+# The open users in this process.
+_nodes: set["EmbeddedNode"] = set()
 _fork_lock = threading.RLock()  # held while a lock file is open, which a forked child would otherwise keep locked
 
 
 class EmbeddedNode:
-    """One user's share in the node of a directory. Entering it starts or replaces the node if necessary."""
+    """One user's handle on the node of a directory.
+
+    Entering the context starts or replaces the node if necessary. Then call `wait_started`, and finally `close`. Exit
+    the context only if opening fails, because `__exit__` undoes the start.
+    """
 
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
         if getattr(sys, "frozen", False) or "__compiled__" in globals():  # PyInstaller and its like; Nuitka
@@ -97,17 +108,23 @@ class EmbeddedNode:
         self._config = self._directory / EMBEDDED_CONFIG
         self._log = self._directory / "node.log"
 
-        self._identity: os.stat_result | None = None  # of the directory, once this user has owned it
-        self._lock_identity: os.stat_result | None = None  # of the owners' lock file that it holds
-        self._owner_fds: list[int] = []  # at most one; a list, because `pop` is atomic and a finalizer cannot lock
+        # The `stat` results that identify the directory and the `owners.lock` file that this user has locked.
+        # Comparing them with the current files shows whether either has been replaced.
+        self._identity: os.stat_result | None = None
+        self._lock_identity: os.stat_result | None = None
+        # The descriptor of `owners.lock`, if held. It is in a list because `pop` is atomic, and a finalizer cannot take
+        # a lock.
+        self._owner_fds: list[int] = []
         self._is_released = False
 
         self._turn = ExitStack()  # an opener that starts a node keeps its turn until that node has started
         self._child: Process | None = None  # the last node that this user started
         self._created: list[Path] = []  # the directories that this user created, outermost first
+        # Whether `owners.lock` existed, and the earlier contents of `embedded.toml`, for `__exit__` to restore.
         self._had_lock_file = True
         self._previous_config = b""
-        self._pid = 0  # of the node that last accepted a connection; 0 if it is in another container
+        # The pid of the node that last accepted a connection. It is 0 if unknown, as for a node in another container.
+        self._pid = 0
         self.endpoint = ""
         self.state_db = self._directory / "state.db"
 
@@ -143,7 +160,8 @@ class EmbeddedNode:
 
     def wait_started(self) -> None:
         """Wait until the node serves or waits for other nodes, then supervise it. Raise `OpenError` if it cannot."""
-        head = ""  # of the last response to the readiness probe
+        # The status line and headers of the last response to the readiness probe.
+        head = ""
 
         def has_started() -> bool:
             nonlocal head
@@ -168,7 +186,7 @@ class EmbeddedNode:
         self._start_supervising()
 
     def check_connection(self, sock: socket.socket) -> None:
-        """Raise `OSError` unless a new connection leads to a node of this user and of the store that it opened."""
+        """Raise `OSError` unless the node behind `sock` runs under this account and the store is still open."""
         _check_peer(sock)
         if self._is_released or self._is_deleted():
             raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
@@ -220,7 +238,7 @@ class EmbeddedNode:
     # The directory
 
     def _check_directory(self) -> None:
-        """Refuse a directory that is not this user's store, and cannot become one."""
+        """Raise an error unless the directory is a store of this Unix account, or can become one."""
         if not self._directory.exists():
             return
         status = self._directory.lstat()
@@ -269,8 +287,10 @@ class EmbeddedNode:
             check_own(path, status)
 
     def _try_to_create_and_own(self) -> bool:
+        """Create the directory if necessary and become an owner. Return False if the caller should try again."""
         self._check_path(created=self._created)
-        with suppress(FileNotFoundError):  # a failed user has cleaned up
+        # Another user whose start has failed may delete the directory at any point before this user owns it.
+        with suppress(FileNotFoundError):
             self._identity = self._directory.lstat()
             if self._try_to_own():
                 self._check_directory()  # now that it is held, no failed user can remove it
@@ -278,6 +298,7 @@ class EmbeddedNode:
         return False
 
     def _check_path(self, created: list[Path] | None = None) -> None:
+        """Check that the path is still safe and has no links. If `created` is given, create missing directories."""
         target = resolve_directory(self._directory, exclusive=True, created=created)
         if target != self._directory:
             raise OpenError(f"cannot open {self._directory}: it has been replaced by a link to {target}")
@@ -292,18 +313,20 @@ class EmbeddedNode:
         return self._try_to_lock()
 
     def _try_to_lock(self) -> bool:
-        """Lock the file that is in the directory now, in place of any that this user holds."""
+        """Lock the current `owners.lock`, in place of any that this user holds. Return whether that succeeded."""
         with ExitStack() as on_failure:
             try:
                 fd = hold_directory(self._directory, blocking=False)
             except BlockingIOError:
                 return False
             on_failure.callback(os.close, fd)
+            # If a user still records this descriptor number, the application has closed that user's descriptor.
             for node in [*_nodes, self]:
                 with suppress(ValueError):
-                    node._owner_fds.remove(fd)  # noqa: SLF001  # it was closed, or the number would not be free
+                    node._owner_fds.remove(fd)  # noqa: SLF001
 
             self._check_path()
+            # The lock counts only if neither the directory nor the lock file has been replaced meanwhile.
             status = os.fstat(fd)
             if self._identity is None or not os.path.samestat(self._identity, self._directory.lstat()):
                 return False
@@ -324,6 +347,7 @@ class EmbeddedNode:
                 os.close(fd)
 
     def _is_lock_file(self, fd: int) -> bool:
+        """Return whether `fd` is still open and refers to the `owners.lock` that this user locked."""
         with suppress(OSError):
             return self._lock_identity is not None and os.path.samestat(self._lock_identity, os.fstat(fd))
         return False
@@ -341,6 +365,7 @@ class EmbeddedNode:
         return None
 
     def _keep_settings(self) -> None:
+        """Write the current settings to `settings.toml` atomically, if they have changed."""
         text = to_toml(self._settings)
         if self._read(_KEPT_SETTINGS) == text:
             return
@@ -354,6 +379,7 @@ class EmbeddedNode:
     # Starting and replacing the node
 
     def _is_running(self) -> bool:
+        """Return whether a node holds the lock on `embedded.toml`, or this user's child process is alive."""
         with _fork_lock, suppress(FileNotFoundError), open(self._config, "rb", opener=open_own) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -362,6 +388,7 @@ class EmbeddedNode:
         return self._child is not None and processes.is_alive(self._child)
 
     def _is_listening(self) -> bool:
+        """Return whether a node accepts connections on the socket. If so, check its account and record its pid."""
         with socket.socket(socket.AF_UNIX) as sock:
             sock.setblocking(False)
             if sock.connect_ex(self.endpoint.removeprefix("unix://")):
@@ -371,7 +398,10 @@ class EmbeddedNode:
             return True
 
     def _try_to_take_turn(self, turn: ExitStack) -> bool:
-        """Take the turn, until `turn` is closed. That deletes the file, so a forked child cannot keep the turn."""
+        """Try to lock `node.lock` until `turn` is closed, and return whether that succeeded.
+
+        Closing `turn` deletes the file, so that a forked child cannot keep the turn.
+        """
         path = self._directory / "node.lock"
         with ExitStack() as stack, suppress(BlockingIOError, FileNotFoundError):
             fd = open_own(path, os.O_RDWR | os.O_CREAT)
@@ -390,15 +420,15 @@ class EmbeddedNode:
         if not self._try_to_take_turn(self._turn):
             return False
         self._choose_endpoint()
-        running = self._read(EMBEDDED_CONFIG) if self._is_running() else None
-        kept = self._read(_KEPT_SETTINGS)
-        if kept is None:
-            kept = running or ""
-        self._settings = merge(from_toml(kept), self._given)
+        running_config = self._read(EMBEDDED_CONFIG) if self._is_running() else None
+        kept_toml = self._read(_KEPT_SETTINGS)
+        if kept_toml is None:
+            kept_toml = running_config or ""
+        self._settings = merge(from_toml(kept_toml), self._given)
 
-        if running is not None:
-            has_same_settings = from_toml(running) == self._settings
-            if has_same_settings and not _is_older(running) and not running.endswith(DISMISSED):
+        if running_config is not None:
+            has_same_settings = from_toml(running_config) == self._settings
+            if has_same_settings and not _is_older(running_config) and not running_config.endswith(DISMISSED):
                 self._turn.close()
                 return True
             self._try_settings()
@@ -435,9 +465,10 @@ class EmbeddedNode:
                 raise OpenError(f"cannot open {self._directory}: {_explain_exit(trial)}")
 
     def _new_config(self) -> bytes:
+        """Return the contents of `embedded.toml` for a new node: a comment with the release, then the settings."""
         directory = str(self._directory)
-        own = dict(zip(OWN_SETTINGS, (directory, directory, self.endpoint), strict=True))
-        return f"{_RELEASE_PREFIX}{RELEASE}\n{to_toml(self._settings | own)}".encode()
+        path_settings = dict(zip(OWN_SETTINGS, (directory, directory, self.endpoint), strict=True))
+        return f"{_RELEASE_PREFIX}{RELEASE}\n{to_toml(self._settings | path_settings)}".encode()
 
     def _start(self) -> None:
         """Start a node. This user must have the turn, and no node may be running."""
@@ -466,20 +497,21 @@ class EmbeddedNode:
         _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
+        """Poll the node and restart it when it has died, until this user is released. `pid` is this process's id."""
         delay_s = 0.0
-        start_at = 0.0
-        exited: Process | None = None  # the last child that has been reaped
+        restart_at = 0.0
+        reaped_child: Process | None = None  # the last child that has been reaped
         was_dead = False
         while pid == os.getpid():  # under gevent, this loop survives a fork
             threading.Event().wait(_POLL_INTERVAL_S)
             child = self._child
-            if child is not None and child != exited and not processes.is_alive(child):
-                exited = child
+            if child is not None and child != reaped_child and not processes.is_alive(child):
+                reaped_child = child
                 delay_s = self._on_exit(child, last_delay_s=delay_s)
-                start_at = monotonic_clock() + delay_s
+                restart_at = monotonic_clock() + delay_s
             if self._is_released:
                 # While other users keep this user's child running, stay in order to reap it.
-                if child is None or child == exited:
+                if child is None or child == reaped_child:
                     return
                 continue
 
@@ -487,7 +519,7 @@ class EmbeddedNode:
                 if self._is_deleted():
                     logger.error("the store in %s was deleted or moved while it was open", self._directory)
                     self.release()
-                elif monotonic_clock() >= start_at:
+                elif monotonic_clock() >= restart_at:
                     is_owner = self._try_to_own()
                     is_dead = is_owner and not self._is_running()
                     if is_dead and was_dead:  # wait for a second poll, in case the directory is being deleted
@@ -495,7 +527,7 @@ class EmbeddedNode:
                     was_dead = is_dead
             except (OSError, OpenError) as error:
                 logger.warning("cannot restart the node of %s: %s", self._directory, error)
-                start_at = monotonic_clock() + _RESTART_DELAY_MAX_S
+                restart_at = monotonic_clock() + _RESTART_DELAY_MAX_S
 
     def _on_exit(self, child: Process, *, last_delay_s: float) -> float:
         """Reap a node that has ended, and return the seconds to wait before starting another."""
@@ -507,6 +539,7 @@ class EmbeddedNode:
         return min(2 * last_delay_s + _POLL_INTERVAL_S, _RESTART_DELAY_MAX_S) if has_failed else 0.0
 
     def _restart(self) -> None:
+        """Start a node with the kept settings, unless another user has the turn or has already started a node."""
         with ExitStack() as turn:
             has_turn = self._try_to_take_turn(turn)
             if not has_turn or self._is_running():
@@ -530,16 +563,17 @@ class EmbeddedNode:
 
 
 def _check_peer(sock: socket.socket) -> None:
+    """Raise `PermissionError` unless the process at the other end runs under the same Unix account."""
     user = peer_user_id(sock)
     if user != os.geteuid():
         raise PermissionError(f"the socket is served by user {user}, and this process runs as user {os.geteuid()}")
 
 
 def _is_older(config: str) -> bool:
-    """Return whether a node was started by an earlier release than this one."""
-    theirs = _parse_release(config.removeprefix(_RELEASE_PREFIX))
-    ours = _parse_release(RELEASE)
-    return theirs is not None and ours is not None and theirs < ours
+    """Return whether an earlier release wrote `config`, the text of `embedded.toml`."""
+    their_release = _parse_release(config.removeprefix(_RELEASE_PREFIX))
+    our_release = _parse_release(RELEASE)
+    return their_release is not None and our_release is not None and their_release < our_release
 
 
 def _parse_release(text: str) -> list[int] | None:
@@ -556,17 +590,22 @@ def _is_state_database(path: Path) -> bool:
 
 
 def _find_sockets_directory(earlier_endpoints: str) -> Path:
-    """Return a private directory with a short path: one in `earlier_endpoints`, the usual one, or else a new one."""
+    """Return a private directory with a short path, for sockets.
+
+    A directory named in the text `earlier_endpoints` is preferred, then `/tmp/kvstore-UID`. If neither is usable, a
+    directory with a random name is created.
+    """
     usual = f"{_SOCKETS_PREFIX}{os.geteuid()}"
     earlier = re.findall(rf"unix://({re.escape(usual)}(?:-\w+)?)/", earlier_endpoints)
     for path in map(Path, (*earlier, usual)):
         if _try_to_make_private(path):
             return path
-    # Another user has taken the usual name, but cannot guess this one.
+    # Another account has taken the usual name, but cannot guess a random name.
     return Path(tempfile.mkdtemp(prefix=f"{Path(usual).name}-", dir=Path(usual).parent))
 
 
 def _try_to_make_private(directory: Path) -> bool:
+    """Create the directory if it is missing, and return whether only this account has access to it."""
     with suppress(FileExistsError):
         directory.mkdir(mode=0o700)
     with suppress(FileNotFoundError):  # its owner has removed it again

@@ -1,4 +1,9 @@
-"""The settings of an embedded node: from the keywords of `open` to the TOML that its directory keeps."""
+"""Converts the keyword arguments of `kvstore.open` to the TOML settings of an embedded node.
+
+The *given* settings are the arguments of the current call. The *kept* settings come from earlier calls, and are stored
+in the directory's `settings.toml`. `EmbeddedNode` merges the two. For example, `peers={1: "a:2380", 2: "b:2380"}` is
+kept as `peers = "1=a:2380,2=b:2380"`, and still applies when a later call omits it.
+"""
 
 import json
 import os
@@ -10,6 +15,7 @@ from typing import Any, Final
 
 Settings = dict[str, str | int]
 
+# The settings that `EmbeddedNode` derives from the directory's path. A caller cannot set them.
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
 # Giving `peers` or `join` discards the kept values of all these settings, because old and new values could conflict.
 _MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))
@@ -20,7 +26,7 @@ class OpenError(Exception):
 
 
 def convert(keywords: Mapping[str, Any]) -> dict[str, str | int | None]:
-    """Convert the keywords of `open`. None stays, and stands for the default."""
+    """Convert the keyword arguments of `open` to settings. None is passed through, and restores the default."""
     if reserved := keywords.keys() & OWN_SETTINGS:
         raise OpenError(f"{min(reserved)} cannot be set, because it follows from the path")
     return {name: None if value is None else _to_setting(name, value) for name, value in keywords.items()}
@@ -34,12 +40,12 @@ def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
 
 
 def to_toml(settings: Settings) -> str:
-    """Format settings. JSON's strings, numbers and booleans are valid TOML."""
+    """Format settings as TOML. `json.dumps` serves for the values: its strings, numbers and booleans are TOML too."""
     return "".join(f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in sorted(settings.items()))
 
 
 def from_toml(text: str) -> Settings:
-    """Parse settings, leaving out those that follow from the path."""
+    """Parse settings from TOML, leaving out `OWN_SETTINGS`."""
     try:
         return {name: value for name, value in tomllib.loads(text).items() if name not in OWN_SETTINGS}
     except tomllib.TOMLDecodeError as error:
@@ -63,7 +69,10 @@ def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> Non
 
 
 def resolve(path: str | os.PathLike[str], resolve_links: Callable[[Path], Path] = Path.absolute) -> Path:
-    """Return an absolute path without `~`. By default links stay, so that whoever opens the path can check them."""
+    """Expand `~` and return an absolute path, or raise `OpenError`.
+
+    By default symbolic links are not resolved, so that the code that opens the path can still check them.
+    """
     try:
         resolved = resolve_links(Path(path).expanduser())
         str(resolved).encode()  # the node reads it from TOML

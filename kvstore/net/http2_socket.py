@@ -1,4 +1,4 @@
-"""Connects the server side of an HTTP/2 connection to an asyncio socket.
+"""Connects the server side of an HTTP/2 connection to an asyncio socket, for the client port and the peer port.
 
 `flush_soon` combines the output of an event loop iteration into a single write. Large responses are written in pieces,
 as fast as the socket accepts them, so that on a slow link a small response never waits behind much data. Requests are
@@ -19,9 +19,13 @@ from kvstore.net.http2.stream import ResponseData
 from kvstore.net.scheduled import scheduled_transport
 from kvstore.system.platform import limit_unsent_bytes
 
-_ANONYMOUS_EVENTS_MAX: Final = 32  # per slice; each event may start a task, and the anonymous pool is small
-_UNCOUNTED_BYTES: Final = 4 << 10  # the fixed charge for a connection covers this much, such as one small call
-_PIECE_BYTES: Final = 128 << 10  # about this much waits in the socket's write buffer, and as much again in the kernel
+# The events per slice for a caller that has not logged in. Each may start a task, and such callers get little memory.
+_ANONYMOUS_EVENTS_MAX: Final = 32
+# Buffers up to this size, such as one small call, are covered by the fixed charge for a connection.
+_UNCOUNTED_BYTES: Final = 4 << 10
+# Large responses are written in pieces of this size. About one piece waits in the socket's write buffer, and another in
+# the kernel.
+_PIECE_BYTES: Final = 128 << 10
 _PIECES_PER_FLUSH: Final = 8
 _LINGER_S: Final = 1.0
 """Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
@@ -38,7 +42,7 @@ class StreamWriter:
         self._drain_waiter: asyncio.Future[None] | None = None
 
     def resume(self) -> None:
-        """Unblock `send`."""
+        """Unblock `send`, because the stream's queued data has been sent."""
         self._writable = True
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
@@ -110,6 +114,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass asyncio's
         self._scheduled = scheduled_transport(transport)
         self.account = self._scheduled.account
+        # The memory that `count_buffers` has charged to the account.
         self._counted_bytes = 0
         sock = transport.get_extra_info("socket")
         if sock is not None:
@@ -124,6 +129,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         return events
 
     def _should_stop(self) -> bool:
+        """Return whether parsing must pause, and continue in a later slice."""
         if self.account.is_slice_over():
             return True
         return self.account.is_anonymous and len(self._calls.events) >= _ANONYMOUS_EVENTS_MAX
@@ -188,6 +194,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._loop.call_soon(self._flush_in_turn)
 
     def _flush_in_turn(self) -> None:
+        """Flush once it is this connection's turn. If there is nothing to write, only update the memory charge."""
         if self._connection.has_output or self._connection.closed:
             self.account.run(self.flush)
         else:
@@ -208,6 +215,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
                 self._on_sent(len(output))
                 self._transport.write(output)
             if self._is_write_buffer_full:
+                # Small responses and control frames are not held back, so stop the input that causes more of them.
                 if self._transport.get_write_buffer_size() > 2 * _PIECE_BYTES:
                     self._transport.pause_reading()
                 break

@@ -5,9 +5,9 @@ cannot count that early, and may accept a whole backlog before any of our code r
 the limit, a new connection replaces a connection that is anonymous, is idle, or belongs to a caller with more than half
 of all connections. If there is no such connection, the new connection is closed.
 
-Each connection gets an account in the port's anonymous pool. Accepting, the TLS handshake and all input are slices of
-that pool until the caller logs in; see `kvstore.callers`. While the pool's memory is used up, new connections wait in
-the kernel.
+A connection is *anonymous* until its caller logs in. A port's anonymous connections share one budget of time and
+memory, the *anonymous pool* (see `kvstore.callers`). Accepting, the TLS handshake and all input before the login are
+charged to that pool. While the pool's memory is used up, new connections wait in the kernel.
 """
 
 import asyncio
@@ -39,12 +39,14 @@ _TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
 
 A connection is evicted sooner if a new one needs its place.
 """
-_STARTING_MAX: Final = 16  # connections of one host that compete to begin a handshake; more would only delay each other
+# How many connections of one host may compete to begin a TLS handshake. More would only delay each other.
+_STARTING_MAX: Final = 16
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
 _TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
-_ANONYMOUS_DIVISOR: Final = 8  # anonymous connections beyond this fraction of the limit are the first to be evicted
+# If more than the limit divided by this number are anonymous, anonymous connections are evicted first.
+_ANONYMOUS_DIVISOR: Final = 8
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later.
@@ -60,7 +62,7 @@ _LOGIN_GRACE_S: Final = 2.0
 
 
 class ConnectionLimits(NamedTuple):
-    """Maximum numbers of incoming connections."""
+    """The maximum numbers of incoming connections on the client port, the peer port and the metrics port."""
 
     clients: int
     peers: int
@@ -106,17 +108,17 @@ def bind_socket(address: str) -> socket.socket:
     if is_wildcard(host):
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104 - the operator asked for it
     candidates = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    family, kind, protocol, _, local = min(candidates, key=lambda candidate: candidate[0] != socket.AF_INET)
-    bound = socket.socket(family, kind, protocol)
+    family, kind, protocol, _, local_address = min(candidates, key=lambda candidate: candidate[0] != socket.AF_INET)
+    sock = socket.socket(family, kind, protocol)
     try:
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if host == "::":
-            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        bound.bind(local)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.bind(local_address)
     except OSError:
-        bound.close()
+        sock.close()
         raise
-    return bound
+    return sock
 
 
 class Evictable(Protocol):
@@ -131,6 +133,8 @@ class Evictable(Protocol):
 
 @dataclass(eq=False, slots=True)
 class _Connection:
+    """An accepted socket, from before its TLS handshake until it ends."""
+
     sock: socket.socket
     peername: object
     host: str
@@ -148,6 +152,7 @@ class _Connection:
         return None if since is None else max(since, self.accepted_at)
 
     def evict(self, reason: str) -> None:
+        """Close the connection, in the way that suits how far it has been set up."""
         protocol = self._protocol()
         if protocol is not None:
             protocol.evict(reason)
@@ -205,10 +210,13 @@ class Listener:
         self._pool = scheduler.pool(name, wanted_bytes=2 * limit * (CONNECTION_BYTES + _TLS_BYTES))
         self._sockets: dict[socket.socket, TlsCredentials | None] = {}
         self._accept_loops: list[asyncio.Task[None]] = []
+        # The connections that are still being set up, with the task that does so.
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
+        # An ordered set of all connections, which `_sample_idle` rotates.
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
         self._by_account: dict[Account, _Connection] = {}
-        self._starting: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by host
+        # For each host, the semaphore that enforces `_STARTING_MAX`.
+        self._starting: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     @property
     def connections(self) -> int:
@@ -224,18 +232,18 @@ class Listener:
         Raises:
             OSError: If the address cannot be bound.
         """
-        listening = bind_socket(address)
+        sock = bind_socket(address)
         try:
-            if listening.family != socket.AF_UNIX:
-                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit this
-            listening.setblocking(False)
-            listening.listen(_BACKLOG)
+            if sock.family != socket.AF_UNIX:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit this
+            sock.setblocking(False)
+            sock.listen(_BACKLOG)
         except OSError:
-            listening.close()
+            sock.close()
             raise
-        self._sockets[listening] = tls
+        self._sockets[sock] = tls
         self._limit = min(self._limit, self._scheduler.memory_max // _idle_bytes(tls))
-        _, port = unix.host_and_port(listening.getsockname())
+        _, port = unix.host_and_port(sock.getsockname())
         return port
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
@@ -259,6 +267,7 @@ class Listener:
         await asyncio.gather(*self._establishing.values(), return_exceptions=True)
 
     async def _accept_in_turns(self, listening: socket.socket) -> None:
+        """Run the accept loop on an account of the anonymous pool, so that accepting takes turns with other work."""
         group = self._scheduler.group(self._pool, "node", "accept")
         account = self._scheduler.shared_account(group)
         await account.spawn(self._accept_loop(listening))
@@ -277,6 +286,7 @@ class Listener:
                 await asyncio.sleep(_ACCEPT_RETRY_S)
 
     async def _accept(self, listening: socket.socket) -> None:
+        """Accept one connection and start setting it up, or close it if no room can be made for it."""
         sock, remote = listening.accept()
         host, _ = unix.host_and_port(remote)
         host = host.removeprefix("::ffff:")  # an IPv4 client of a dual-stack socket
@@ -324,18 +334,19 @@ class Listener:
         while len(self._connections) >= self._limit:
             fields = {"port": port, "limit": self._limit, "remote": host}
             cutoff = asyncio.get_running_loop().time() - _EVICTABLE_AFTER_IDLE_S
+            # Collect candidates for eviction, each with the time since which it counts as idle.
             if self._pool.connections > max(1, self._limit // _ANONYMOUS_DIVISOR):
-                anonymous = self._by_account[self._pool.pick_victim()]
-                idle = {anonymous: anonymous.accepted_at}  # even if it has a call open
+                anonymous_connection = self._by_account[self._pool.pick_victim()]
+                candidates = {anonymous_connection: anonymous_connection.accepted_at}  # even if it has a call open
                 arrived_at = math.inf  # the new connection will find room, so it waits for as long as that takes
             else:
-                idle = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)
+                candidates = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)
 
-            victim = min(idle, key=idle.__getitem__, default=None)
-            if victim is not None and idle[victim] <= cutoff:
+            victim = min(candidates, key=candidates.__getitem__, default=None)
+            if victim is not None and candidates[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
                 self._evict(victim, f"kvstore: the limit of {self._limit} connections is reached")
-            elif idle and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
+            elif candidates and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether the others stay idle
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
@@ -357,6 +368,8 @@ class Listener:
         return {} if victim is None else {victim: victim.accepted_at}
 
     async def _establish(self, connection: _Connection, tls: TlsCredentials | None) -> None:
+        """Perform the TLS handshake, if any, and attach the connection's protocol. On failure, release its place."""
+
         def make_protocol() -> asyncio.Protocol:
             return self._make_protocol(lambda: self._release(connection))
 
@@ -424,18 +437,21 @@ class Listener:
             await asyncio.sleep(0)
 
     def _evict(self, connection: _Connection, reason: str) -> None:
+        """Close a connection at once, and free its place for a new connection."""
         self._release(connection)
         connection.evict(reason)
         if connection.transport is not None:
             connection.transport.abort()
 
     def _cut_off(self, connection: _Connection, reason: str) -> None:
+        """Close a connection at the scheduler's request."""
         if connection.account.is_anonymous:
             self._evict(connection, reason)
         else:
             connection.evict(reason)  # it keeps its descriptor for a moment, so that the client can read the reason
 
     def _release(self, connection: _Connection) -> None:
+        """Stop counting a connection, and close its account. Further calls do nothing."""
         if connection in self._connections:
             connection.account.close()
             del self._connections[connection]
@@ -448,7 +464,10 @@ def _idle_bytes(tls: TlsCredentials | None) -> int:
 
 
 async def _starts_with_tls(connection: _Connection) -> bool:
-    """Wait for the first byte, and leave it in the socket. Close the socket on failure, as no transport owns it yet."""
+    """Wait for the client's first byte, and return whether it begins a TLS handshake.
+
+    The byte stays in the socket. On failure the socket is closed here, because no transport owns it yet.
+    """
     with contextlib.ExitStack() as cleanup:
         cleanup.enter_context(connection.sock)
         async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):

@@ -1,4 +1,8 @@
-"""Simulated network partitions for local clusters."""
+"""Simulated network partitions for local clusters.
+
+The program that controls the cluster blocks links, and each node consults `can_send` for its peer messages. All of them
+map the same file into memory, so a change takes effect everywhere at once.
+"""
 
 import mmap
 from collections.abc import Iterable
@@ -10,7 +14,7 @@ _SIDE: Final = NODES_MAX + 1  # the side of the square matrix of links, which is
 
 
 class Partitions:
-    """The blocked links, one byte each, in a file that every node maps: a change takes effect everywhere at once."""
+    """A matrix in the file `path` with one byte for each (sender, receiver) link. A non-zero byte blocks the link."""
 
     def __init__(self, path: Path) -> None:
         with path.open("a+b") as file:

@@ -1,4 +1,8 @@
-"""Allocation of free ports for local clusters."""
+"""Allocation of free ports for local clusters.
+
+A cluster gets a *block* of 100 consecutive ports, and each node gets ten of them. In the block with the *base port*
+12300, the first node serves clients on 12300 and peers on 12301, and the second node uses 12310 and 12311.
+"""
 
 import errno
 import os

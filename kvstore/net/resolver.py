@@ -22,9 +22,9 @@ def look_up(host: str) -> list[str]:
         OSError: If the name does not resolve.
         UnicodeError: If it has an empty or overlong label.
     """
-    found = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)
-    ipv4 = [address for family, *_, address in found if family == socket.AF_INET]
-    others = [address for family, *_, address in found if family != socket.AF_INET]
+    records = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)
+    ipv4 = [address for family, *_, address in records if family == socket.AF_INET]
+    others = [address for family, *_, address in records if family != socket.AF_INET]
     ip_addresses = [str(ip_address) for ip_address, *_ in ipv4 + others]
     return list(dict.fromkeys(ip_addresses))  # without duplicates
 
@@ -71,6 +71,7 @@ class Resolver:
         return self._addresses[host]
 
     async def _look_up(self, host: str) -> Exception | None:
+        """Update the addresses of `host`. Return the error for `resolve` to raise, or None if addresses are known."""
         try:
             self._addresses[host] = await run_in_own_thread(look_up, host)
         except (OSError, ValueError) as error:

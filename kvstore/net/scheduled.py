@@ -1,4 +1,13 @@
-"""The layer directly above an accepted socket. It delivers the socket's input only when it is the caller's turn."""
+"""Delivers an accepted socket's input only when the caller has its turn and the node has memory for it.
+
+`Listener` puts a `ScheduledTransport` directly above each socket:
+
+    socket <-> ScheduledTransport <-> TLS, if any <-> the application's protocol
+
+Work that has to wait is queued as *steps*. A step is a function that delivers input, or resumes a parser that has
+paused. An *upload* is a request of which only a part has arrived. `kvstore.callers` decides whose turn it is, and
+whether memory is short.
+"""
 
 import asyncio
 import logging
@@ -14,6 +23,7 @@ logger = logging.getLogger(__name__)
 
 _READ_BYTES_MAX: Final = 256 << 10
 _READ_BYTES_MIN: Final = 16 << 10
+# Memory is reserved for an upload only if more than this is still missing.
 _LARGE_UPLOAD_BYTES: Final = 64 << 10
 _UPLOAD_COPIES: Final = 2  # an upload reserves twice its size, to leave room for parsing it
 
@@ -29,7 +39,7 @@ _read_buffer: Final = _ReadBuffer()
 
 
 class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
-    """The protocol of a socket, and the transport of TLS or of the application.
+    """Acts as the asyncio protocol of a socket, and as the transport of the layer above (TLS or the application).
 
     While input waits for its turn or for memory, the socket is not read, so TCP slows the sender down. The layers above
     find this object with `scheduled_transport`.
@@ -45,7 +55,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self.account = account
         self._peername = peername
         self._protocol = protocol
-        self._steps: deque[tuple[Callable[[], object], int]] = deque()  # (queued input or parsing, its size in bytes)
+        # Each step, with the bytes of input that it holds.
+        self._steps: deque[tuple[Callable[[], object], int]] = deque()
         self._is_waiting = False  # whether `_steps` wait for their turn; the socket is not read meanwhile
         self._is_paused = False  # whether the layer above has called `pause_reading`
         self._memory_wait: asyncio.Task[None] | None = None
@@ -90,13 +101,16 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     @property
     def is_waiting_for_memory(self) -> bool:
-        """Whether the socket is not read because the node is full."""
+        """Whether reading is paused because the node is short of memory."""
         return self._memory_wait is not None
 
     def _reserve(self, size: int) -> None:
+        """Set the account's reservation for uploads to `size` bytes."""
         self.account.note_transfers(unsent_bytes=self.account.unsent_bytes, reserved_bytes=size)
 
     def _wait_for_memory(self, condition: Callable[[], bool], *, reserve_bytes: int) -> None:
+        """Pause reading until `condition` holds, then reserve `reserve_bytes` and continue. This does not block."""
+
         async def wait() -> None:
             await self.account.wait_until(condition, blocks_input=True)
             self._memory_wait = None
@@ -112,6 +126,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._socket.pause_reading()
 
     def _run_step(self) -> None:
+        """Run the next queued step. If the step raises, abort the connection."""
         try:
             if self._steps and self._memory_wait is None and not self.is_closing():
                 step, size = self._steps.popleft()
@@ -123,12 +138,12 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._continue()
 
     def _take_input(self, step: Callable[[], object]) -> None:
-        """Call `step`. If the node is then full, stop reading until it has room or the step's memory is freed."""
+        """Call `step`. If memory is then short, stop reading until there is enough or the step's memory is freed."""
         account = self.account
-        before = account.held_bytes - account.unsent_bytes
+        held_bytes_before = account.held_bytes - account.unsent_bytes
 
         def may_continue() -> bool:
-            is_freed = account.held_bytes - account.unsent_bytes <= before
+            is_freed = account.held_bytes - account.unsent_bytes <= held_bytes_before
             return is_freed or account.can_read_input()
 
         step()
@@ -136,6 +151,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
             self._wait_for_memory(may_continue, reserve_bytes=account.reserved_bytes)
 
     def _continue(self) -> None:
+        """Schedule the next queued step, or resume reading if there is none. Do nothing while waiting for memory."""
         if self._memory_wait is not None or self.is_closing():
             return
         self._is_waiting = bool(self._steps)
@@ -155,7 +171,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._protocol.connection_made(self)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Return the buffer for one read. Under pressure, it shrinks to one connection's share of the free memory."""
+        """Return the buffer for one read. When memory is short, limit it to a connection's share of the free memory."""
         account = self.account
         if account.is_anonymous:  # TLS decrypts a whole read without pausing, and tiny records are slow
             return _read_buffer.view[:_READ_BYTES_MIN]

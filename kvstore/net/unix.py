@@ -1,4 +1,8 @@
-"""Listening on Unix sockets, whose files outlive a crashed server."""
+"""Helpers with which a `Listener` serves Unix sockets as well as TCP ports.
+
+A Unix socket has a file, which a crashed server leaves behind. `bind` replaces such a stale file, and `close` deletes
+the file on an orderly stop.
+"""
 
 import socket
 from contextlib import ExitStack, suppress
@@ -11,6 +15,7 @@ SCHEME: Final = "unix://"
 def bind(path: str) -> socket.socket:
     """Bind a socket to `path`, replacing a socket file on which nobody listens. Raise `OSError` for any other file."""
     if Path(path).is_socket():
+        # A refused connection shows that the file is stale. `BlockingIOError` means a live server with a full backlog.
         with socket.socket(socket.AF_UNIX) as probe, suppress(BlockingIOError):
             probe.setblocking(False)
             try:
@@ -18,10 +23,10 @@ def bind(path: str) -> socket.socket:
             except ConnectionRefusedError:
                 Path(path).unlink()
     with ExitStack() as cleanup:
-        bound = cleanup.enter_context(socket.socket(socket.AF_UNIX))
-        bound.bind(path)
+        sock = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        sock.bind(path)
         cleanup.pop_all()
-    return bound
+    return sock
 
 
 def close(listening: socket.socket) -> None:

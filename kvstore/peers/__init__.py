@@ -1,5 +1,6 @@
-"""What nodes say to each other over gRPC.
+"""Communication between nodes, over gRPC.
 
-`transport` carries the messages, `snapshot` copies the state to a node that lags, and `bootstrap` founds or joins a
-cluster.
+- `transport` carries the messages.
+- `snapshot` copies the state to a node that lags.
+- `bootstrap` founds or joins a cluster.
 """

@@ -1,1 +1,1 @@
-"""What every layer needs from the process and the operating system: system calls, subprocesses, timers, failpoints."""
+"""Access to the process and the operating system, for all layers: system calls, subprocesses, timers, failpoints."""

@@ -27,6 +27,7 @@ FAILPOINT_NAMES = (
 )
 FAILPOINTS_ENV_VAR = "KV_FAILPOINTS"
 
+# For each armed failpoint, how many more times it must be reached to kill the process.
 _remaining_hits: dict[str, int] = {}
 
 

@@ -1,4 +1,7 @@
-"""The parts of a node's output that are read by the program that started it. Writer and reader both use this module."""
+"""The lines of a node's output that tell the program that launched it whether the start has succeeded.
+
+The node and its launchers both import this module, so that they agree on the text.
+"""
 
 import json
 from contextlib import suppress
@@ -11,16 +14,16 @@ JOINED_MESSAGE: Final = "ready to serve client requests"
 """Logged once the cluster has accepted the node. This is etcd's wording, which the tools that launch it wait for."""
 
 JSON_START_ERROR_VARIABLE: Final = "KV_START_ERROR_AS_JSON"
-"""If this environment variable is set, a node that cannot start prints `encode_start_error` instead of prose."""
+"""If this environment variable is set, a node that cannot start prints the reason with `encode_start_error`."""
 
 
 def encode_start_error(problem: str) -> str:
-    """Return one line that carries `problem`."""
+    """Return one line of JSON that says why the node cannot start, such as `{"start_error": "..."}`."""
     return json.dumps({"start_error": problem})
 
 
 def find_start_error(output: bytes) -> str | None:
-    """Return the problem of the first line from `encode_start_error`, or None if there is no such line."""
+    """Return the message in the first line of `output` that `encode_start_error` made, or None if there is none."""
     for line in output.splitlines():
         with suppress(ValueError, TypeError, KeyError):
             return str(json.loads(line)["start_error"])

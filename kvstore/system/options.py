@@ -1,4 +1,8 @@
-"""Command-line options for which click's rule, that the last occurrence wins, would silently drop a value."""
+"""Classes for click options that a user may give more than once.
+
+By default, click keeps only the last occurrence of an option and silently drops the other values. `ListOption` joins
+the values instead, and `SingleOption` refuses values that differ. Pass either as `cls=` to `click.option`.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,7 +11,10 @@ import click
 
 
 class _RepeatableOption(click.Option):
-    """Reduces all occurrences to one text. Unlike with `multiple=True`, defaults and variables stay single values."""
+    """Collects all occurrences of an option, and combines them into one string before click converts it.
+
+    Unlike with `multiple=True`, the option's default and its environment variable remain single values.
+    """
 
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:  # noqa: ARG002
         parser.add_option(obj=self, opts=self.opts, dest=self.name, action="append")
@@ -22,6 +29,7 @@ class _RepeatableOption(click.Option):
         return super().handle_parse_result(ctx, opts, args)
 
     def _combine(self, values: list[str], ctx: click.Context) -> str:
+        """Return the option's value, given the values of its occurrences in order."""
         raise NotImplementedError
 
 
@@ -33,7 +41,7 @@ class ListOption(_RepeatableOption):
 
 
 class SingleOption(_RepeatableOption):
-    """An option that users may take for a list, although it has only one value. A second value is a usage error."""
+    """An option with one value, which users may mistake for a list. Two different values are a usage error."""
 
     def _combine(self, values: list[str], ctx: click.Context) -> str:
         if len(set(values)) > 1:

@@ -1,6 +1,7 @@
 """Logs that never block the caller, even on a pipe that nobody reads or on a stalled disk.
 
-A thread writes the lines. While it is stuck they queue up, and beyond a limit they are dropped and counted.
+Standard error and the audit log each have a `BackgroundWriter`, whose thread writes the lines. While that thread is
+blocked, lines wait in a queue. Once the queue holds `QUEUE_BYTES_MAX`, further lines are dropped and counted.
 """
 
 import io
@@ -23,6 +24,7 @@ LogName = Literal["stderr", "audit"]
 QUEUE_BYTES_MAX: Final = 1 << 20
 _FLUSH_TIMEOUT_S: Final = 1.0
 
+# The number of lines that each log has lost, and the writers that are still open.
 _dropped: Final[dict[LogName, int]] = {"stderr": 0, "audit": 0}
 _writers: Final[set["BackgroundWriter"]] = set()
 
@@ -43,7 +45,8 @@ class BackgroundWriter:
     """Passes lines to a blocking function, in order, on a thread that does not delay the exit of the process.
 
     Args:
-        write: If it raises `OSError`, the line counts as dropped.
+        log: The label under which dropped lines are counted.
+        write: Writes one line, and may block. If it raises `OSError`, the line counts as dropped.
         on_close: Called on the thread after the last line.
     """
 
@@ -53,7 +56,8 @@ class BackgroundWriter:
         self._log: LogName = log
         self._write = write
         self._on_close = on_close
-        self._queue: SimpleQueue[bytes | threading.Event | None] = SimpleQueue()  # lines, flushes and the end
+        # An item is a line to write, an event to set for a waiting `flush`, or None to end the thread.
+        self._queue: SimpleQueue[bytes | threading.Event | None] = SimpleQueue()
         self._queued_bytes = 0
         self._lock = threading.RLock()  # a finalizer may log while the lock is held
         threading.Thread(target=self._run, name=f"{log} log", daemon=True).start()
@@ -69,7 +73,7 @@ class BackgroundWriter:
                 self._queue.put(line)
 
     def flush(self, timeout_s: float = _FLUSH_TIMEOUT_S) -> None:
-        """Wait until the queued lines have been written, or give up."""
+        """Wait until the queued lines have been written, but no longer than `timeout_s`."""
         written = threading.Event()
         self._queue.put(written)
         written.wait(timeout_s)
@@ -86,14 +90,14 @@ class BackgroundWriter:
             if isinstance(item, threading.Event):
                 item.set()
                 continue
-            lost = 0
+            lost_lines = 0
             try:
                 self._write(item)
             except OSError:
-                lost = item.count(b"\n")
+                lost_lines = item.count(b"\n")
             with self._lock:
                 self._queued_bytes -= len(item)
-                _dropped[self._log] += lost
+                _dropped[self._log] += lost_lines
         self._on_close()
 
 
@@ -105,7 +109,11 @@ def flush_logs() -> None:
 
 
 def write_all(fd: int, data: bytes) -> None:
-    """Write without Python's buffered files: if a stuck thread holds the lock of one, the interpreter cannot exit."""
+    """Write all of `data` to `fd`, blocking if necessary.
+
+    This avoids Python's buffered files, because the interpreter cannot exit while a blocked thread holds such a file's
+    lock.
+    """
     while data:
         try:
             written = os.write(fd, data)
@@ -117,6 +125,8 @@ def write_all(fd: int, data: bytes) -> None:
 
 
 class _TextStream(io.TextIOBase):
+    """A replacement for `sys.stderr` that passes its text to a `BackgroundWriter`."""
+
     encoding = "utf-8"
     errors = "backslashreplace"
 

@@ -1,12 +1,16 @@
 """Ties a node's lifetime to the processes that use it.
 
-Each *owner* of a directory holds a shared lock on a file in it. The kernel releases it however the owner ends, and a
-forked child shares it. The node waits for the exclusive lock, and keeps that until it has exited, so a new owner either
-arrives in time to keep the node, or waits until it can start another. The lock is not on the directory itself, because
-any user who may list a directory can lock it.
+A process that uses a node is an *owner* of the node's directory, and holds a shared lock on the file `owners.lock`. The
+kernel releases the lock however the owner ends, and a forked child shares it. The lock is not on the directory itself,
+because any user who may list a directory can lock it.
 
-An owner of an embedded node can also *dismiss* it, to start another in its place. It does so through the node's
-configuration file, because a process id means nothing in another container.
+The node waits for an exclusive lock on the same file, which it gets when the last owner has gone. It then stops, and
+keeps the lock until it has exited. A new owner therefore either arrives in time to keep the node running, or waits
+until it can start a new node.
+
+An owner of an embedded node can also *dismiss* the node (ask it to stop), in order to start another. The owner appends
+`DISMISSED` to the node's configuration file. It does not send a signal, because a process id means nothing in another
+container.
 """
 
 import fcntl
@@ -26,7 +30,11 @@ _POLL_INTERVAL_S: Final = 0.1
 
 
 def hold_directory(path: Path, *, blocking: bool = True) -> int:
-    """Become an owner until the returned descriptor is closed. Raise `BlockingIOError` instead of blocking if asked."""
+    """Become an owner of the directory until the returned file descriptor is closed.
+
+    Raises:
+        BlockingIOError: If `blocking` is False and another process, such as a stopping node, has the exclusive lock.
+    """
     fd = open_own(path / OWNERS_LOCK, os.O_RDWR | os.O_CREAT)
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | (0 if blocking else fcntl.LOCK_NB))
@@ -53,12 +61,13 @@ def remove_unused_lock(path: Path) -> None:
     """Delete the owners' lock file from a directory. Raise `OSError` if it is missing or in use."""
     with open(path / OWNERS_LOCK, "r+b", opener=open_own) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.fstat(file.fileno()).st_nlink:  # otherwise the name may belong to a newer file
+        # If the open file has already been deleted, its name may now belong to a newer lock file.
+        if os.fstat(file.fileno()).st_nlink:
             (path / OWNERS_LOCK).unlink()
 
 
 def terminate_without_owners(path: Path) -> None:
-    """Send SIGTERM to this process once the directory has no owner."""
+    """Start a thread that sends SIGTERM to this process once the directory has no owner."""
     fd = open_own(path / OWNERS_LOCK, os.O_RDWR | os.O_CREAT)
 
     def wait() -> None:
@@ -69,7 +78,7 @@ def terminate_without_owners(path: Path) -> None:
 
 
 def terminate_when_dismissed(config: Path) -> None:
-    """Send SIGTERM to this process once its configuration file ends with `DISMISSED`, or has been deleted."""
+    """Start a thread that sends SIGTERM to this process once `config` ends with `DISMISSED` or is deleted."""
 
     def wait() -> None:
         with suppress(OSError), config.open("rb") as file:

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-# From macOS's <netinet/tcp.h>; Python has no names for them. Both take seconds.
+# Two TCP options from macOS's <netinet/tcp.h>, for which Python has no names. Both take seconds.
 _MACOS_PERSIST_TIMEOUT: Final = 0x40
 _MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
 _MACOS_OPEN_MAX: Final = 10_240
@@ -89,7 +89,9 @@ def boot_id() -> int:
 
 
 def notify_systemd_ready(address: str) -> None:
-    """Report to the socket in `$NOTIFY_SOCKET` that start-up has finished, blocking while it is full. See sd_notify(3).
+    """Tell systemd that start-up has finished. See sd_notify(3).
+
+    `address` is the value of `$NOTIFY_SOCKET`. The call blocks while that socket's buffer is full.
 
     Raises:
         OSError: If nothing listens there.
@@ -102,13 +104,14 @@ def notify_systemd_ready(address: str) -> None:
 
 def peer_user_id(sock: socket.socket) -> int:
     """Return the user id of the process at the other end of a connected Unix socket."""
+    # Linux returns a 12-byte `struct ucred`: pid, uid and gid.
     option = (socket.SOL_SOCKET, socket.SO_PEERCRED, 12) if hasattr(socket, "SO_PEERCRED") else _MACOS_PEERCRED
     credentials = sock.getsockopt(*option)
     return int.from_bytes(credentials[4:8], sys.byteorder)  # the second field on both systems
 
 
 def peer_process_id(sock: socket.socket) -> int:
-    """Return the id of the process that listens at the other end of a Unix socket, or 0 if the system does not tell."""
+    """Return the id of the process that listens at the other end of a Unix socket, or 0 if it is unavailable."""
     if not hasattr(socket, "SO_PEERCRED"):
         return 0
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
@@ -118,26 +121,26 @@ def peer_process_id(sock: socket.socket) -> int:
 def raise_open_file_limit() -> int:
     """Raise the limit on open files as far as the system allows, and return it."""
     reported_soft, reported_hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    soft = 1 << 20 if reported_soft == resource.RLIM_INFINITY else reported_soft
-    hard = 1 << 20 if reported_hard == resource.RLIM_INFINITY else reported_hard
-    for limit in (hard, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but refuses a large soft one
-        if soft < limit <= hard:
+    soft_limit = 1 << 20 if reported_soft == resource.RLIM_INFINITY else reported_soft
+    hard_limit = 1 << 20 if reported_hard == resource.RLIM_INFINITY else reported_hard
+    for limit in (hard_limit, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but refuses a large soft one
+        if soft_limit < limit <= hard_limit:
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, reported_hard))
                 return limit
-    return soft
+    return soft_limit
 
 
 def limit_unsent_bytes(sock: socket.socket, size_bytes: int) -> None:
-    """Keep the kernel from queueing megabytes for a slow link. This does not limit the data in flight."""
+    """Limit the unsent data that the kernel queues for a socket. Data that is already in flight does not count."""
     with suppress(OSError):  # a Unix socket, or a connection that has already been reset
         sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
 
 def set_tcp_timeout(sock: socket.socket, timeout_s: int) -> None:
     """Make the kernel drop a connection whose other end is unreachable, or stops reading, for `timeout_s` seconds."""
-    idle = getattr(socket, "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE")
-    options = {idle: max(1, timeout_s // 2), socket.TCP_KEEPINTVL: max(1, timeout_s // 6), socket.TCP_KEEPCNT: 3}
+    idle_option = getattr(socket, "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE")
+    options = {idle_option: max(1, timeout_s // 2), socket.TCP_KEEPINTVL: max(1, timeout_s // 6), socket.TCP_KEEPCNT: 3}
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         options[socket.TCP_USER_TIMEOUT] = timeout_s * 1000
     else:

@@ -1,7 +1,8 @@
-"""Recognizes the data of pre-release builds, so that it is refused before anything changes it or takes it for corrupt.
+"""Recognizes data written by builds before 1.0, so that it is refused before it is modified or mistaken for corrupt.
 
-Those builds applied some commands by other rules. Their files look like those of 1.0, except for the cluster version in
-them. A row counts only if its checksum matches, so that damage is still treated as damage.
+These *pre-release* builds applied some commands by different rules. Their files have the format of 1.0, but record a
+lower cluster version. The version in a row is believed only if the row's checksum matches, so that a damaged file is
+still reported as damaged.
 
 This module reads the rows itself: it must keep understanding these files when the formats change, and `kvstore.open`
 uses it without importing the server.
@@ -50,13 +51,14 @@ def lacks_application_id(database: Path) -> bool:
 
 
 def is_prerelease_state(state: sqlite3.Connection) -> bool | None:
-    """Return whether a state database is from a pre-release build, or None if nothing in it tells."""
+    """Return whether a state database is from a pre-release build, or None if that cannot be determined."""
     with suppress(*_UNREADABLE):
         if not (_has_table(state, "configurations") and _has_table(state, "meta")):
             return None
         newest = state.execute("SELECT * FROM configurations ORDER BY from_slot DESC LIMIT 1").fetchone()
         if newest is None:
-            # No node has started on this state yet. A pre-release restore asked for a bump without naming an epoch.
+            # No node has started on this state yet, but it may have been restored from a backup. A pre-release restore
+            # wrote the row `revision_bump_pending` without the row `revision_epoch_ms`.
             names = {name for (name,) in state.execute("SELECT name FROM meta WHERE name GLOB 'revision_*'")}
             if "revision_bump_pending" not in names:
                 return None
@@ -68,7 +70,10 @@ def is_prerelease_state(state: sqlite3.Connection) -> bool | None:
 
 
 def _is_prerelease_log(log: sqlite3.Connection) -> bool | None:
-    """Judge by the cluster's initial version, because a node may replay its log from the first slot at any time."""
+    """Return whether an acceptor log is from a pre-release build, or None if that cannot be determined.
+
+    The cluster's initial version decides, because a node may replay its log from the first slot at any time.
+    """
     if not _has_table(log, "meta"):
         return None
     for value, checksum in log.execute("SELECT value, checksum FROM meta WHERE name = 'cluster_info'").fetchall():
@@ -82,7 +87,10 @@ def _has_prerelease_version(json_object: str | bytes) -> bool:
 
 
 def _inspect(database: Path, judge: Callable[[sqlite3.Connection], bool | None]) -> bool | None:
-    """Return the verdict of `judge`, or None if it has none or the database is unreadable. No existing file changes."""
+    """Open `database` without changing any existing file, and return the result of `judge` on it.
+
+    Return None if `judge` cannot decide or the database is unreadable.
+    """
     options = ["immutable=1"]  # takes no lock, but ignores the WAL
     if os.path.exists(f"{database}-wal"):
         # After an early crash, the rows are only in the WAL. An ordinary reader would rewrite the WAL's index.
@@ -97,6 +105,7 @@ def _inspect(database: Path, judge: Callable[[sqlite3.Connection], bool | None])
 
 
 def _connect(database: Path, option: str) -> "closing[sqlite3.Connection]":
+    """Open `database` read-only, with `option` as a further parameter of SQLite's URI."""
     return closing(sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro&{option}", uri=True))
 
 

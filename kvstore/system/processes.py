@@ -1,6 +1,7 @@
 """Starts, signals and polls node processes, for local clusters, embedded nodes and benchmarks.
 
-This runs inside applications and their tests, so it avoids the clock and sleep functions that tests like to replace.
+This code runs inside applications and their tests. It avoids `time.monotonic` and `time.sleep`, which such tests often
+replace with fakes.
 """
 
 import os
@@ -34,25 +35,31 @@ _TAIL_LINES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process identity that can be saved to a file, and is not confused by pid reuse. It need not be a child."""
+    """Identifies a process even if its pid is later reused, and can be saved to a file.
+
+    The process need not be a child of this process.
+    """
 
     pid: int
-    start_hash: str  # of the pid and the start time
+    # A hash of the pid and the start time.
+    start_hash: str
+    # The path of the file that receives the output, if `spawn` started the process.
     log: str = field(default="", compare=False)
     log_offset: int = field(default=0, compare=False)  # where this process's output starts in `log`
 
 
+# The results of `reap`, kept because the kernel reports an exit status only once.
 _exit_codes: dict[Process, int] = {}
 
 
 def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], stdin: int | None = None) -> Process:
     """Start `command` in a new session, out of reach of the terminal's Ctrl-C, and append its output to `log`.
 
-    It gets `environment` and this process's variables, except those that would configure a node. It inherits no
-    descriptor but `stdin`, so that it cannot keep an application's ports open.
+    The child gets `environment` and this process's environment variables, except the variables that would configure a
+    node. The child inherits no file descriptor but `stdin`, so that it cannot keep an application's ports open.
     """
-    ignored = (*_NOT_INHERITED, "PYTHON") if sys.flags.ignore_environment else _NOT_INHERITED
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
+    ignored_prefixes = (*_NOT_INHERITED, "PYTHON") if sys.flags.ignore_environment else _NOT_INHERITED
+    inherited_variables = {name: value for name, value in os.environ.items() if not name.startswith(ignored_prefixes)}
     log_offset = log.stat().st_size if log.exists() else 0
 
     # Unlike subprocess.Popen, posix_spawn leaves no object that must be waited for, and is safe with threads.
@@ -60,7 +67,7 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
         posix.posix_spawnp,
         command[0],
         list(command),
-        {**inherited, **environment},
+        {**inherited_variables, **environment},
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0) if stdin is None else (os.POSIX_SPAWN_DUP2, stdin, 0),
             (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
@@ -88,7 +95,7 @@ def import_environment() -> dict[str, str]:
         cwd = os.getcwd()
     paths = [os.path.normpath(os.path.join(cwd, entry)) for entry in sys.path if isinstance(entry, str)]
 
-    # The application's own modules come last, so that none hides a module that only the node imports.
+    # The application's directories come last, so that its modules cannot hide a module that only the node imports.
     script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     application_paths = {os.path.dirname(os.path.join(cwd, script)), cwd} - {package_root}
     distinct_paths = dict.fromkeys([*paths, package_root])
@@ -137,15 +144,16 @@ def output_tail(process: Process) -> str:
 
 
 def http_get(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> str:
-    """Return the body from `http_exchange`."""
+    """Send a GET request as `http_exchange` does, and return only the body of the response."""
     _, body = http_exchange(endpoint, path, timeout_s=timeout_s, tls=tls)
     return body
 
 
 def http_exchange(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> tuple[str, str]:
-    """Return the head and the body of a node's response, whatever its status, or empty strings if there is none.
+    """Send a GET request to a node, and return the response's head (status line and headers) and its body.
 
-    `endpoint` is `HOST:PORT` or `unix://PATH`. Tests often intercept HTTP libraries, so this uses a bare socket.
+    Both strings are empty if there is no response. An error status does not raise. `endpoint` is `HOST:PORT` or
+    `unix://PATH`. Tests often intercept HTTP libraries, so this uses a bare socket.
     """
     host, _, port = endpoint.rpartition(":")
     is_unix = endpoint.startswith("unix://")
@@ -223,12 +231,13 @@ def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:
 
 
 def _inheritable_descriptors() -> list[int]:
-    found = []
+    """Return the file descriptors that a child would inherit, apart from the standard streams."""
+    descriptors = []
     for fd in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # closed since it was listed
             if fd > 2 and os.get_inheritable(fd):
-                found.append(fd)
-    return found
+                descriptors.append(fd)
+    return descriptors
 
 
 def _identity(handle: psutil.Process) -> Process:
@@ -237,6 +246,7 @@ def _identity(handle: psutil.Process) -> Process:
 
 
 def _status(process: Process) -> str:
+    """Return psutil's status of the process, or `STATUS_DEAD` if it is gone or its pid has been reused."""
     try:
         handle = psutil.Process(process.pid)
         if _identity(handle) != process:

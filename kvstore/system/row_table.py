@@ -1,13 +1,22 @@
 """A hash table in shared memory, in which an embedded node publishes the id of each key's newest row.
 
-`kvstore.embedded.local_reads` says how its users read through it, and why that is linearizable.
+The node writes the table with `RowTableWriter`. Its *users*, the processes that have opened the embedded store, read it
+with `RowTableReader`. `kvstore.embedded.local_reads` explains how they answer gets with it, and why that is
+linearizable.
 
-The table is a header and *cells*, all of them 64-bit words. A cell is 0, or holds a *tag* from a key's hash and a row
-id. A key's cell is the first one from its hash on that has its tag or is empty. Cells are never freed, so a key keeps
-its cell. If several keys share a cell, it holds the id of the newest of their rows, so a cell's value only grows.
+The table consists of a header and *cells*, all of them 64-bit words. An empty cell is 0. A used cell is:
 
-The memory is a sealed memfd, which users open through `/proc`. Unlike a file in the directory, it cannot be damaged,
-truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Only 64-bit Linux has a table.
+    | tag: the top 16 bits of the key's hash | row id: 48 bits |
+
+A lookup uses linear probing, and stops at the first cell that is empty or has the key's tag. Cells are never freed, so
+a key keeps its cell. Keys with equal tags may share a cell, which then holds the id of the newest of their rows. A
+cell's value therefore only grows.
+
+The table is *published* while the node holds a write lock on it. The kernel releases the lock if the node dies.
+
+The memory is a memfd that is sealed against shrinking, and users open it through `/proc`. Unlike a file in the
+directory, it cannot be damaged, truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Only
+64-bit Linux has a table.
 """
 
 import ctypes
@@ -39,14 +48,15 @@ _CLOSE_ON_EXEC_AND_ALLOW_SEALING: Final = 3
 _F_ADD_SEALS: Final = 1033
 _F_SEAL_SHRINK: Final = 2
 
-# Linux's `struct flock` starts with the lock's type, and zeros mean the whole file. `os.lockf` would report a held lock
-# by an exception, which takes longer than all the rest of a read.
+# The argument of `F_GETLK`, and the start of its result while the node holds its lock. Linux's `struct flock` starts
+# with the lock's type, and zeros mean the whole file. `os.lockf` would report a held lock by an exception, which takes
+# longer than all the rest of a read.
 _ANY_READ_LOCK: Final = struct.pack("h30x", fcntl.F_RDLCK)
 _WRITE_LOCK_TYPE: Final = struct.pack("h", fcntl.F_WRLCK)
 
 
 def table_name(directory: os.stat_result) -> str:
-    """Return the name of a store's table. It excludes other releases, whose tables and rows may have other formats."""
+    """Return the name of a store's table. The name includes the release, as formats may differ between releases."""
     return f"kvstore-rows-{RELEASE}-{directory.st_dev}-{directory.st_ino}"
 
 
@@ -89,7 +99,7 @@ class RowTableWriter:
         self.is_withdrawn = False
 
     def add_row(self, key: bytes, row: int) -> None:
-        """Record a row of a key, unless its cell has a newer one. A table that is full is withdrawn instead."""
+        """Record `row` for `key`, unless the key's cell has a newer row. If the table is full, withdraw it instead."""
         if not self._free_cells:
             self.withdraw()
             return
@@ -138,8 +148,8 @@ class RowTableReader:
 
     Attributes:
         words: The table. Read a cell at the index that `find_cell` has returned.
-        resources: Closed once no thread uses this object, unless the program has closed all descriptors before. Their
-            numbers may then belong to other files.
+        resources: Closed when this object is garbage-collected. If the application has already closed the table's
+            descriptor, nothing is closed, because the descriptor numbers may now belong to other files.
     """
 
     def __init__(self, fd: int) -> None:
@@ -178,10 +188,12 @@ class RowTableReader:
         return self.is_published() and monotonic_clock() * 1000 < self.words[_VALID_UNTIL_MS]
 
 
+# Resources whose descriptors the application has closed. This list keeps their destructors from running.
 _abandoned: Final[list[ExitStack]] = []
 
 
 def _close_if_own(resources: ExitStack, fd: int, offset: int) -> None:
+    """Close `resources` if `fd` still has the offset with which `RowTableReader` marked it."""
     with suppress(OSError):
         if os.lseek(fd, 0, os.SEEK_CUR) == offset:
             resources.close()
@@ -209,8 +221,9 @@ def open_table(pid: int, name: str, *, confirm: Callable[[], bool] = lambda: Tru
 
 
 def _open_if_table(link: str, name: str) -> RowTableReader | None:
-    # The node may have reused the number, for example for `state.db`. Closing an ordinary descriptor of that file would
-    # drop this process's locks on it, which closing one with O_PATH does not.
+    """Open the `/proc` link if it still leads to the table `name` and this user owns the table, or return None."""
+    # The node may have reused the descriptor number, for example for `state.db`. Closing an ordinary descriptor of that
+    # file would drop this process's locks on it. Closing an O_PATH descriptor does not, so check with O_PATH first.
     handle = os.open(link, os.O_PATH)
     try:
         own_link = f"/proc/self/fd/{handle}"

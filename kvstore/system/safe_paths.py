@@ -1,13 +1,16 @@
-"""Finds or creates a directory by a path that no stranger has planted, or can redirect later.
+"""Finds or creates a directory, and checks that no untrusted user controls any part of its path.
 
-SQLite opens files by name for as long as a node runs, so a descriptor of the directory would protect nothing. The path
-itself must stay what it was. `resolve_directory` follows it from the root, one name at a time. It looks up a name only
-in a directory where strangers cannot replace it, and accepts only what a trusted user owns. By induction, no stranger
-can change what the result refers to, or add a file there.
+A *stranger* is a local user who is not trusted. A stranger could *plant* a file, directory or link, that is, create it
+in advance at a name that the node will use. A stranger could also replace a part of the path later.
 
-Root and this process's user are trusted. So is whoever has been given a *volume*, a mounted file system: its owner and
-its group, or everyone if all may write to its top without a sticky bit. That is how container runtimes hand over a
-directory when they do not know the user.
+SQLite opens files by name for as long as a node runs, so holding a descriptor of the directory would protect nothing.
+The path itself must be safe. `resolve_directory` follows the path from the root, one name at a time. It looks up a name
+only in a directory where strangers cannot replace it, and accepts only an entry that a trusted user owns. By induction,
+no stranger can redirect the resulting path, or add a file to the directory.
+
+Root and this process's user are trusted. On a *volume* (a mounted file system), the owner and group of its top
+directory are trusted too. If everyone may write to that directory and it has no sticky bit, the volume is *open* and
+everyone is trusted. That is how container runtimes hand over a directory when they do not know the user.
 """
 
 import errno
@@ -36,7 +39,7 @@ class UnsafePath(PermissionError):
 
 @dataclass(frozen=True, slots=True)
 class _Directory:
-    """A directory on the way, and who is trusted from there on."""
+    """A directory along a path, with the ids of the users and groups that are trusted in and below it."""
 
     path: Path
     status: os.stat_result
@@ -102,33 +105,48 @@ def check_leftovers(directory: Path, names: Iterable[str]) -> None:
 
     Such a file was left while the directory was open to other users.
     """
-    top = directory.stat()
+    directory_status = directory.stat()
     for name in names:
         with suppress(FileNotFoundError):
             status = (directory / name).lstat()
-            is_of_group = bool(top.st_mode & stat.S_IWGRP) and status.st_gid == top.st_gid
-            can_write = status.st_uid in (0, os.geteuid(), top.st_uid) or is_of_group or top.st_mode & stat.S_IWOTH
+            is_in_writing_group = (
+                bool(directory_status.st_mode & stat.S_IWGRP) and status.st_gid == directory_status.st_gid
+            )
+            can_write = (
+                status.st_uid in (0, os.geteuid(), directory_status.st_uid)
+                or is_in_writing_group
+                or directory_status.st_mode & stat.S_IWOTH
+            )
             if not can_write:
                 raise _foreign(directory / name, status)
 
 
 def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple[Path, _Directory | None]:
-    """Check the way to a directory, and return its path and, if it exists, the directory."""
-    top = os.lstat("/")
-    way = [_Directory(Path("/"), top, users=frozenset((0, os.geteuid(), top.st_uid)), groups=frozenset((0,)))]
+    """Resolve and check each part of `path`. The arguments are as for `resolve_directory`.
+
+    Returns:
+        The resolved path, and the directory at that path or None if it does not exist.
+    """
+    root_status = os.lstat("/")
+    ancestors = [
+        _Directory(
+            Path("/"), root_status, users=frozenset((0, os.geteuid(), root_status.st_uid)), groups=frozenset((0,))
+        )
+    ]
     names = list(path.absolute().parts)
-    links = 0
+    links_followed = 0
     while names:
         name = names.pop(0)
+        # The path, or an absolute link in it, starts at the root.
         if name.startswith("/"):
-            del way[1:]
+            del ancestors[1:]
             continue
         if name == "..":
-            if len(way) > 1:  # the root is its own parent
-                way.pop()
+            if len(ancestors) > 1:  # the root is its own parent
+                ancestors.pop()
             continue
 
-        parent = way[-1]
+        parent = ancestors[-1]
         entry = parent.path / name
         is_shared = _is_writable_by_strangers(parent, exclusive=exclusive)
         if is_shared and not parent.is_sticky:
@@ -138,23 +156,25 @@ def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple
         except FileNotFoundError:
             if created is None:
                 return Path(os.path.normpath(entry.joinpath(*names))), None
-            with suppress(FileExistsError):  # whoever was faster, the result is checked next
+            # If another process creates the entry first, that entry is checked below like any other.
+            with suppress(FileExistsError):
                 entry.mkdir(mode=0o755 if names else 0o700)
                 created.append(entry)
             status = entry.lstat()
 
         if stat.S_ISLNK(status.st_mode):
             _check_link(entry, status, parent, exclusive=exclusive)
-            links += 1
-            if links > _LINKS_MAX:
+            links_followed += 1
+            if links_followed > _LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
             names[:0] = entry.readlink().parts
         else:
-            way.append(_enter(entry, status, parent, is_shared=is_shared, exclusive=exclusive))
-    return way[-1].path, way[-1]
+            ancestors.append(_enter(entry, status, parent, is_shared=is_shared, exclusive=exclusive))
+    return ancestors[-1].path, ancestors[-1]
 
 
 def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclusive: bool) -> None:
+    """Raise `UnsafePath` if a stranger may have planted the symbolic link."""
     is_public = bool(parent.status.st_mode & stat.S_IWOTH)
     if status.st_uid not in parent.users and (exclusive or is_public):
         raise _foreign(link, status)
@@ -163,6 +183,11 @@ def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclu
 
 
 def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared: bool, exclusive: bool) -> _Directory:
+    """Check a subdirectory of `parent` and return it, with its owner added to the trusted users.
+
+    `is_shared` says whether strangers can write to `parent`. If they cannot, a subdirectory with a different owner
+    counts as *assigned* to that owner by a trusted user. With `exclusive`, only a volume counts as assigned.
+    """
     if not stat.S_ISDIR(status.st_mode):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
     directory = replace(parent, path=path, status=status, users=parent.users | {status.st_uid})
@@ -178,6 +203,7 @@ def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared:
 
 
 def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool:
+    """Return whether strangers can write to the directory. Group permissions count only with `exclusive`."""
     mode = directory.status.st_mode
     group = directory.status.st_gid
     if directory.is_on_open_volume and not directory.is_sticky:
@@ -202,6 +228,7 @@ def _is_private_group(group: int, users: frozenset[int]) -> bool:
 
 
 def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
+    """Build the error for a path that belongs to another user."""
     return UnsafePath(
         f"{path} belongs to user {status.st_uid}, and this process runs as user {os.geteuid()}; "
         "run it as the owner, or choose another directory"
@@ -209,7 +236,7 @@ def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
 
 
 def _writable_by_strangers(directory: _Directory) -> UnsafePath:
-    # A node that left its data behind for another directory could found a second cluster (One cluster).
+    # Advise keeping existing data: in a new directory, the node could found a second cluster.
     other = "a directory inside it" if directory.is_sticky else "another directory"
     remedy = f"if it already holds your data, run chmod go-w on it, and otherwise choose {other}"
     mode = stat.S_IMODE(directory.status.st_mode)

@@ -1,4 +1,4 @@
-"""What the acceptor log and the state database have in common as SQLite files."""
+"""SQLite constants and helpers that the acceptor log and the state database share."""
 
 import sqlite3
 from typing import Final
@@ -7,15 +7,17 @@ APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
 """Marks kvstore's databases in their SQLite header."""
 
 SNAPSHOT_MAGIC: Final = b"kvstore snapshot"
-"""Starts a snapshot or a backup, where a database has its SQLite header."""
+"""The first bytes of a snapshot or a backup. They distinguish such a file from an SQLite database."""
 
 
 def restart_wal(connection: sqlite3.Connection) -> None:
     """Commit a write that changes nothing, so that the next commit need not wait for the disk.
 
-    Even with `synchronous=NORMAL`, the first commit after a complete checkpoint syncs the new header of the WAL. If a
-    reader keeps this commit from starting the WAL afresh, no later one does before the next checkpoint. A full disk or
-    another program's write lock is ignored, and leaves that sync to the next commit.
+    Even with `synchronous=NORMAL`, the first commit after a complete checkpoint restarts the WAL and syncs its new
+    header. This function makes that commit, and so takes the wait upon its caller. If a reader prevents the restart, no
+    later commit restarts the WAL before the next checkpoint either.
+
+    A full disk or another program's write lock is ignored. The next commit then performs the sync.
 
     Raises:
         sqlite3.Error: If writing fails for another reason.

@@ -1,7 +1,7 @@
 """Threads for calls that may hang, such as name lookups.
 
-`asyncio.to_thread` will not do for them. Its few threads are shared, so that calls that hang soon hold up all others,
-and the process cannot exit before they have returned.
+`asyncio.to_thread` is unsuitable for such calls. It uses a small shared pool, so a few calls that hang would hold up
+all other calls. The process also cannot exit until the pool's calls have returned.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ T = TypeVar("T")
 def start_in_own_thread(function: Callable[..., T], *arguments: Any) -> Future[T]:
     """Call `function` on a new daemon thread. The caller must bound the number of such calls."""
     future: Future[T] = Future()
+    # A running future cannot be cancelled, so the thread can always set the result.
     future.set_running_or_notify_cancel()
 
     def run() -> None:
@@ -29,5 +30,5 @@ def start_in_own_thread(function: Callable[..., T], *arguments: Any) -> Future[T
 
 
 async def run_in_own_thread(function: Callable[..., T], *arguments: Any) -> T:
-    """Await `start_in_own_thread`. Cancelling this abandons the call."""
+    """Call `function` on a new daemon thread and await its result. On cancellation, the thread keeps running."""
     return await asyncio.wrap_future(start_in_own_thread(function, *arguments))

@@ -1,7 +1,8 @@
 """Latency histograms that are cheap enough for the request path.
 
-prometheus_client's histogram takes locks and records one value per call. The ones here run on one thread and record a
-whole batch at once. The clock is passed in, so that the code being timed stays deterministic in the simulator.
+prometheus_client's histogram takes locks and records one value per call. This module's `Histogram` is used by a single
+thread, and can record a whole batch at once. `StageTimers` is given its clock, so that the code being timed stays
+deterministic in the simulator.
 """
 
 import logging
@@ -25,13 +26,14 @@ def doubling_buckets(first_s: float, count: int) -> list[float]:
 class Histogram:
     """Counts durations in buckets with the inclusive upper bounds `bounds_s`, and adds them up in `sum_s`.
 
-    A duration above `slow_s` is logged as a slow operation of the storage's `stage`.
+    A duration above `slow_s` is also logged as a "slow storage operation", with `stage` as its label.
     """
 
     def __init__(self, bounds_s: Sequence[float], *, stage: str = "", slow_s: float = inf) -> None:
         self._stage = stage
         self._slow_s = slow_s
         self._bounds_s = bounds_s
+        # The last bucket counts the durations above the highest bound.
         self._counts = [0] * (len(bounds_s) + 1)
         self.sum_s = 0.0
 

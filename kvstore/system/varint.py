@@ -1,9 +1,14 @@
-"""Protobuf's varints and field prefixes, for code that joins messages that are already encoded."""
+"""Protobuf's varints and field prefixes, for code that joins messages that are already encoded.
+
+A varint stores 7 bits of a number in each byte, least significant bits first. The top bit of a byte is set if more
+bytes follow. For example, 300 is encoded as the bytes AC 02.
+"""
 
 from collections.abc import Sequence
 from typing import Final
 
-# Varints are looked up 14 bits at a time, which is several times faster than a loop.
+# Varints are looked up 14 bits at a time, which is several times faster than a loop. `_FINAL_BYTES` encodes the bits
+# that end a varint, and `_CONTINUATION_BYTES` encodes 14 bits that are followed by more.
 _FINAL_BYTES: Final = [b"%c" % n if n < 128 else b"%c%c" % (n & 127 | 128, n >> 7) for n in range(1 << 14)]
 _CONTINUATION_BYTES: Final = [b"%c%c" % (n & 127 | 128, n >> 7 | 128) for n in range(1 << 14)]
 
@@ -18,7 +23,7 @@ def varint(number: int) -> bytes:
 
 
 class _Varints(dict[int, bytes]):
-    """`varint` as a lookup, which saves the call for numbers that are usually small."""
+    """A mapping in which `VARINTS[n]` equals `varint(n)`. Small numbers are precomputed, which saves a call."""
 
     def __missing__(self, number: int) -> bytes:
         return varint(number)
@@ -34,5 +39,6 @@ def field_prefix(path: Sequence[int], size: int) -> bytes:
     """
     prefix = b""
     for number in reversed(path):
+        # A tag is the field number followed by three bits of wire type. Type 2 means length-delimited.
         prefix = varint(number << 3 | 2) + varint(len(prefix) + size) + prefix
     return prefix

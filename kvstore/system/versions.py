@@ -6,7 +6,8 @@ LATEST_CLUSTER_VERSION: Final = 13
 """The highest cluster version that this release supports.
 
 A new command, message or snapshot format needs a new version, and may be used only once the cluster version has
-reached it. So does a new rule for applying an existing command, which must depend on `CommandBatch.version`.
+reached it. A new rule for applying an existing command also needs a new version, and the code must choose between the
+old and the new rule by `CommandBatch.version`.
 """
 
 FIRST_CLUSTER_VERSION: Final = 13

@@ -1,4 +1,8 @@
-"""Clusters for tests, with free ports, patient timeouts, and methods that wait for their effect."""
+"""Clusters for tests, with free ports, long timeouts, and methods that wait for their effect.
+
+`TestCluster` adds this behaviour to the abstract `Cluster`, and leaves open how the nodes are run. `ProcessCluster`,
+which the pytest fixtures use, combines it with `LocalCluster`, which runs each node as a process.
+"""
 
 import os
 import secrets
@@ -47,6 +51,7 @@ class TestCluster(Cluster):
         data_dir = data_dir or Path(tempfile.gettempdir(), f"kv-cluster-{secrets.token_hex(8)}")
         super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
         self._common_settings = {"election_timeout_ms": 5000} | settings
+        # Closing this stack stops the nodes. It is None while the cluster is not running.
         self._cleanup: ExitStack | None = None
 
     @property
@@ -87,7 +92,10 @@ class TestCluster(Cluster):
         return self
 
     def stop(self) -> None:
-        """Crash all nodes, which loses no acknowledged write and skips pointless leadership transfers. Idempotent."""
+        """Crash all nodes. Idempotent.
+
+        A crash loses no acknowledged write, and avoids the leadership transfers of a graceful stop.
+        """
         cleanup, self._cleanup = self._cleanup, None
         if cleanup is not None:
             with cleanup:
@@ -101,6 +109,7 @@ class TestCluster(Cluster):
         return super()._settings(node_id) | self._common_settings
 
     def _on_started(self, node_id: int, *, is_joining: bool) -> None:
+        """Wait until a joining node has caught up and serves, or a restarted node accepts requests."""
         if is_joining:
             self.wait_settled(node_id)
         else:
@@ -114,6 +123,7 @@ class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop`
     """
 
     def _launch(self, cleanup: ExitStack) -> None:
+        # The nodes stop once no process holds this directory (see `owners_dir` below).
         cleanup.callback(os.close, hold_directory(self.data_dir))
         cleanup.callback(LocalCluster.stop, self, timeout_s=0)
         LocalCluster.start(self)
@@ -122,6 +132,7 @@ class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop`
         return super()._settings(node_id) | {"owners_dir": str(self.data_dir)}
 
     def _check_nodes(self) -> None:
+        """Raise `NodeFailed` if a node has exited with an error code."""
         for node_id in self.node_ids:
             if self.is_alive(node_id):
                 continue

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from kvstore.testing.cluster import TestCluster
 
 
+# How often the fixtures' clients reload the member list, to follow nodes that a test adds or removes.
 _MEMBER_REFRESH_INTERVAL_S = 0.1
 
 
@@ -35,7 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def kv_cluster_class() -> "type[TestCluster]":
-    """Choose `ProcessCluster` for the other fixtures. Override this fixture to get a subclass."""
+    """Return the cluster class that the other fixtures use: `ProcessCluster`, unless this fixture is overridden."""
     from kvstore.testing.cluster import ProcessCluster  # noqa: PLC0415
 
     return ProcessCluster

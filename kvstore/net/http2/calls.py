@@ -1,8 +1,10 @@
 """The life cycle of the gRPC calls on one connection, each of which is an HTTP/2 stream.
 
-The application responds through `Calls`. A call that is aborted produces one `Cancelled` event, and later responses to
-it are discarded. The first event of a call is `UnaryCallReceived` for a complete unary request, and otherwise
-`CallStarted`.
+`ServerConnection` passes each stream's frames to `Calls`, which turns them into the events of `stream`. The
+*application*, meaning the code that serves the calls, handles those events and responds through `Calls`.
+
+The first event of a call is `UnaryCallReceived` for a complete unary request, and otherwise `CallStarted`. A call that
+is aborted produces one `Cancelled` event, and later responses to it are discarded.
 """
 
 from collections.abc import Callable
@@ -50,7 +52,7 @@ class Calls:
     """The open calls of one connection.
 
     Attributes:
-        starts_early: Returns whether a call gets its `CallStarted` with its headers, and not with its first message.
+        starts_early: Returns whether to emit `CallStarted` as soon as a call's headers arrive, before any message.
         streams: The streams, by id.
         last_stream_id: The highest stream id that the client has used.
         events: Events that `ServerConnection.receive` has yet to return.
@@ -67,13 +69,14 @@ class Calls:
         self.last_stream_id = 0
         self.events: list[Event] = []
         self.initial_receive_window = message_bytes_max + _WINDOW_HEADROOM_BYTES
-        self._low_window = self.initial_receive_window - self.initial_receive_window // 4  # below it, send an update
+        # A stream's receive window is replenished only once it has fallen below this size.
+        self._low_window = self.initial_receive_window - self.initial_receive_window // 4
         self._sender = sender
         self.buffered_bytes = 0
         self.missing_bytes: dict[int, int] = {}
         self._message_bytes_max = message_bytes_max
         self.closed_locally: dict[int, None] = {}
-        """Streams that the server closed first. Frames still in flight for them are ignored."""
+        """An ordered set of the streams that the server closed first. Frames still in flight for them are ignored."""
 
     # Called by the application
 
@@ -275,10 +278,12 @@ class Calls:
             raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")
 
     def _check_not_idle(self, stream_id: int) -> None:
+        """Raise a connection error if the stream is *idle*, which is RFC 9113's term for not yet opened."""
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} is idle")
 
     def _half_close(self, stream_id: int, stream: Stream) -> None:
+        """Handle the end of the client's request stream."""
         stream.half_closed = True
         if stream.reader is not None and stream.reader.incomplete_bytes:
             raise CallRejected(Code.INTERNAL, "grpc: request stream ended in the middle of a message")
@@ -294,15 +299,16 @@ class Calls:
         """Send WINDOW_UPDATE in large increments, but early enough that a partial message can always complete."""
         if stream.half_closed or stream.reader is None:
             return
-        used = self.initial_receive_window - stream.receive_window
-        consumed = used - stream.unconsumed_bytes - stream.reader.incomplete_bytes
-        is_large_increment = consumed > self.initial_receive_window // 4
-        is_running_low = used > self.initial_receive_window // 2
-        if is_large_increment or (is_running_low and consumed > 0):
-            stream.receive_window += consumed
-            self._sender.write_frame(window_update(stream_id, consumed))
+        used_bytes = self.initial_receive_window - stream.receive_window
+        consumed_bytes = used_bytes - stream.unconsumed_bytes - stream.reader.incomplete_bytes
+        is_large_increment = consumed_bytes > self.initial_receive_window // 4
+        is_running_low = used_bytes > self.initial_receive_window // 2
+        if is_large_increment or (is_running_low and consumed_bytes > 0):
+            stream.receive_window += consumed_bytes
+            self._sender.write_frame(window_update(stream_id, consumed_bytes))
 
     def _count_buffers(self, stream: Stream) -> None:
+        """Recompute the memory that `stream` holds, and update its share of `buffered_bytes`."""
         size = stream.header_bytes + stream.unconsumed_bytes
         if stream.reader is not None and stream.reader.missing_bytes:
             size += stream.reader.held_bytes

@@ -51,13 +51,17 @@ class ClientCall:
         self.end_reason: str | None = None
         self.awaits_ping_reply = False
         self._settings = PeerSettings()
+        # How many more bytes the server's flow control allows, and the rest of a message that did not fit.
         self._connection_window = frames.WINDOW_DEFAULT
         self._stream_window = frames.WINDOW_DEFAULT
         self._unsent = memoryview(b"")
+        # Input that does not form a whole frame or header block yet.
         self._unparsed = b""
         self._header_block = b""
+        # Whether the current header block ends the stream, and so carries the gRPC status.
         self._headers_end_stream = False
         self._is_half_closed = False
+        # Response data for which no WINDOW_UPDATE has been sent yet.
         self._unacknowledged_bytes = 0
         self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
         self._reader = MessageReader(bytes_max=_RESPONSE_BYTES_MAX)
@@ -144,6 +148,7 @@ class ClientCall:
         self._unsent = unsent
 
     def _on_data(self, flags: int, payload: bytes) -> list[bytes]:
+        """Handle a DATA frame, and return the response messages that it completes."""
         self._unacknowledged_bytes += len(payload)
         if self._unacknowledged_bytes >= frames.WINDOW_DEFAULT // 2:
             self._output.append(frames.window_update(0, self._unacknowledged_bytes))
@@ -160,9 +165,9 @@ class ClientCall:
             case frames.WINDOW_UPDATE:
                 self._stream_window += int.from_bytes(payload, "big") & frames.WINDOW_MAX
             case frames.SETTINGS if not flags & frames.ACK:
-                before = self._settings.stream_window
+                old_window = self._settings.stream_window
                 self._settings.update(payload)
-                self._stream_window += self._settings.stream_window - before
+                self._stream_window += self._settings.stream_window - old_window
                 self._output.append(frame(frames.SETTINGS, frames.ACK, 0))
             case frames.PING if not flags & frames.ACK:
                 self._output.append(frame(frames.PING, frames.ACK, 0, payload))
@@ -170,8 +175,8 @@ class ClientCall:
                 self.awaits_ping_reply = False
             case frames.HEADERS:
                 self._headers_end_stream = bool(flags & frames.END_STREAM)
-                skipped = frames.PRIORITY_BYTES if flags & frames.PRIORITY_FLAG else 0
-                self._on_header_fragment(flags, frames.strip_padding(flags, payload)[skipped:])
+                priority_bytes = frames.PRIORITY_BYTES if flags & frames.PRIORITY_FLAG else 0
+                self._on_header_fragment(flags, frames.strip_padding(flags, payload)[priority_bytes:])
             case frames.CONTINUATION:
                 self._on_header_fragment(flags, payload)
             case frames.RST_STREAM:
@@ -181,6 +186,7 @@ class ClientCall:
                 self.end_reason = text or "the server is closing the connection"
 
     def _on_header_fragment(self, flags: int, fragment: bytes) -> None:
+        """Collect a header block. Once it is complete, end the call if it carries an HTTP error or the final status."""
         self._header_block += fragment
         if len(self._header_block) > HEADER_LIST_BYTES_MAX:
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes")

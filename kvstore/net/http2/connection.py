@@ -3,8 +3,9 @@
 The caller passes incoming bytes to `receive`, handles the returned events, responds through `calls` in any order, and
 writes the result of `take_output` to the socket.
 
-Most calls consist of a cached header block and one DATA frame with a single message. The frame loop has a fast path for
-each, and emits one `UnaryCallReceived` for the whole call. All other frames take the general path.
+Most calls consist of two frames: HEADERS with a block that `HeaderReader` has cached, and DATA with a single message.
+`_read_frames` has a fast path for each of the two, and emits one `UnaryCallReceived` for the whole call. All other
+frames go through `_on_frame`.
 
 A stream's receive window fits the largest message and is replenished as messages are consumed. The connection's window
 is replenished unconditionally: otherwise partial messages could use it up, and none of them could be completed. Memory
@@ -46,7 +47,7 @@ from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
 UPLOAD_PROGRESS_BYTES: Final = 64 << 10
-"""A connection's requests are advancing, rather than being held open, if this much arrives between two checks."""
+"""`partly_received` regards incomplete messages as advancing each time the connection receives this many bytes."""
 
 _ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")  # a GOAWAY with this stream id ends no call (RFC 9113, section 6.8)
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
@@ -63,7 +64,7 @@ class _PartialHeaders(NamedTuple):
 
 
 class ServerConnection:
-    """The protocol state of one client connection."""
+    """The protocol state of one client connection. The arguments are passed on to `Calls`."""
 
     def __init__(
         self, *, message_bytes_max: int, starts_early: Callable[[RequestHeaders], bool] = lambda _headers: False
@@ -100,7 +101,7 @@ class ServerConnection:
 
         Args:
             data: The next bytes from the socket, split at any point.
-            should_stop: Asked after each frame that may have been slow to process.
+            should_stop: Called after each frame that may have been slow. If it returns True, parsing pauses.
         """
         self.has_unread_frames = False
         if self.closed:
@@ -160,7 +161,9 @@ class ServerConnection:
             self._sender.write_frame(frame(GOAWAY, 0, 0, _ANY_STREAM + ErrorCode.NO_ERROR.to_bytes(4, "big")))
 
     def partly_received(self) -> set[Hashable]:
-        """Identify everything that the client has sent only in part, unless flow control may be blocking the rest.
+        """Identify the messages, frames and headers that have arrived only in part, to detect a stalled client.
+
+        A message is left out if this server's flow control may be blocking the rest of it.
 
         Returns:
             An identifier for each incomplete item. If the same identifier is in two results, the client has sent little
@@ -209,6 +212,7 @@ class ServerConnection:
     # Frames
 
     def _read_preface(self, data: bytes) -> int:
+        """Check the connection preface. Return its length, or 0 if it is still incomplete."""
         if not PREFACE.startswith(data[: len(PREFACE)]):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
         self._has_preface = len(data) >= len(PREFACE)
@@ -227,7 +231,7 @@ class ServerConnection:
             if offset > end:
                 return begin - FRAME_HEADER_BYTES
 
-            # The two frames of an ordinary unary call have fast paths, unless only CONTINUATION may follow.
+            # Try the fast paths of a unary call. They do not apply in the middle of a header block.
             if self._partial_headers is not None:
                 is_handled = False
             elif kind == DATA and flags == END_STREAM:
@@ -279,6 +283,7 @@ class ServerConnection:
         return True
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Dispatch a frame by its type. An error that concerns only its stream ends that call, and is not raised."""
         if not self._has_settings and (kind != SETTINGS or flags & ACK):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         expects_continuation = self._partial_headers is not None
@@ -361,10 +366,10 @@ class ServerConnection:
             _check_size(payload, 0, "SETTINGS ACK")
             return
         self._has_settings = True
-        before = self._sender.peer_settings.stream_window
+        old_window = self._sender.peer_settings.stream_window
         self._sender.peer_settings.update(payload)
         self._sender.write_frame(frame(SETTINGS, ACK, 0))
-        change = self._sender.peer_settings.stream_window - before
+        change = self._sender.peer_settings.stream_window - old_window
         if change:
             self.calls.adjust_send_windows(change)
 

@@ -7,6 +7,7 @@ from typing import Final
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes that a client sends."""
 
+# Frame types
 DATA: Final = 0
 HEADERS: Final = 1
 RST_STREAM: Final = 3
@@ -16,6 +17,7 @@ GOAWAY: Final = 7
 WINDOW_UPDATE: Final = 8
 CONTINUATION: Final = 9
 
+# Frame flags. Their meaning depends on the frame type, so two flags can share a bit.
 END_STREAM: Final = 0x1
 ACK: Final = 0x1
 END_HEADERS: Final = 0x4
@@ -34,12 +36,14 @@ WINDOW_DEFAULT: Final = 65535  # bytes
 WINDOW_MAX: Final = 2**31 - 1  # bytes
 _FRAME_BYTES_LIMIT: Final = 2**24 - 1  # the highest legal value of SETTINGS_MAX_FRAME_SIZE
 
+# Identifiers of settings
 _ENABLE_PUSH: Final = 2
 _MAX_CONCURRENT_STREAMS: Final = 3
 _INITIAL_WINDOW_SIZE: Final = 4
 _MAX_FRAME_SIZE: Final = 5
 _MAX_HEADER_LIST_SIZE: Final = 6
 
+# One entry of a SETTINGS frame: an identifier and a value.
 _SETTING: Final = Struct(">HL")
 
 
@@ -114,7 +118,10 @@ def encode_setting(identifier: int, value: int) -> bytes:
 
 
 class PeerSettings:
-    """The other side's settings that matter to a sender without push or a dynamic HPACK table."""
+    """The other side's initial stream window and maximum frame size.
+
+    Its remaining settings are not stored. This implementation sends with neither push nor a dynamic HPACK table.
+    """
 
     __slots__ = ("frame_bytes_max", "stream_window")
 

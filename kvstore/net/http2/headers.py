@@ -1,9 +1,12 @@
 """Parsing of gRPC request headers and encoding of response headers, with HPACK (RFC 7541).
 
-After a client's first calls have filled the dynamic table, its header blocks repeat byte for byte. Parsed blocks are
-therefore cached. The cache is cleared whenever the table changes, since the same bytes may then mean other headers.
-Most calls of Go clients have a deadline, which makes each block different. Such a block has to be decoded, but the
-result of parsing an earlier block can usually be reused.
+`HeaderReader` avoids repeated work in two ways:
+
+- After a client's first calls have filled HPACK's dynamic table, its header blocks repeat byte for byte. The *cache*
+  maps such a block to its parsed headers. It is cleared whenever the table changes, since the same bytes may then mean
+  other headers.
+- Most calls of Go clients have a deadline, which makes each block different. Such a block has to be decoded. But with
+  the timeout rounded, its fields usually equal an earlier block's, whose *interned* `RequestHeaders` is then reused.
 
 Responses do not use the dynamic table, so all connections share the same encoded blocks. The first block on a
 connection sets the table size to zero, which satisfies any limit that the client may set later.
@@ -31,10 +34,11 @@ _CONNECTION_SPECIFIC: Final = frozenset(
 _OBJECT_BYTES: Final = 100
 """Approximate Python overhead of one header field or `RequestHeaders`."""
 
+# Headers that gRPC itself uses. They are left out of a call's metadata.
 _RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
 HEADER_LIST_BYTES_MAX: Final = 16 << 10
-"""Size limit of a call's headers, both encoded and decoded. A block is decoded in one slice."""
+"""Size limit of a call's headers, both encoded and decoded. Decoding a block cannot be paused."""
 
 _CACHE_BYTES_MAX: Final = 64 << 10
 _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
@@ -69,35 +73,35 @@ class RequestHeaders(NamedTuple):
 
 def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
     """Parse decoded header fields, or raise `Http2StreamError` if they are malformed (RFC 9113, section 8)."""
-    pseudo: dict[bytes, bytes] = {}
-    regular: list[tuple[str, str]] = []
+    pseudo_headers: dict[bytes, bytes] = {}
+    regular_headers: list[tuple[str, str]] = []
     for name, value in fields:
         if name.startswith(b":"):
-            if regular or name in pseudo or name not in _PSEUDO_HEADERS:
+            if regular_headers or name in pseudo_headers or name not in _PSEUDO_HEADERS:
                 raise _malformed(name)
-            pseudo[name] = value
+            pseudo_headers[name] = value
         else:
             is_connection_specific = name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers")
             has_invalid_value = b"\0" in value or b"\r" in value or b"\n" in value
             if is_connection_specific or has_invalid_value or not _VALID_NAME.fullmatch(name):
                 raise _malformed(name)
-            regular.append((name.decode("ascii"), value.decode("latin-1")))
+            regular_headers.append((name.decode("ascii"), value.decode("latin-1")))
 
     for name in (b":method", b":scheme", b":path"):
-        if not pseudo.get(name):
+        if not pseudo_headers.get(name):
             raise _malformed(name)
 
-    named = dict(regular)
+    values_by_name = dict(regular_headers)
     http_status = 200
-    if pseudo[b":method"] != b"POST":
+    if pseudo_headers[b":method"] != b"POST":
         http_status = 405
-    elif not re.fullmatch(r"application/grpc([+;].*)?", named.get("content-type", "")):
+    elif not re.fullmatch(r"application/grpc([+;].*)?", values_by_name.get("content-type", "")):
         http_status = 415
-    metadata = tuple((name, value) for name, value in regular if name not in _RESERVED_HEADERS)
+    metadata = tuple((name, value) for name, value in regular_headers if name not in _RESERVED_HEADERS)
     return RequestHeaders(
-        path=pseudo[b":path"].decode("latin-1"),
-        timeout_s=_timeout_s(named.get("grpc-timeout")),
-        encoding=named.get("grpc-encoding", "identity"),
+        path=pseudo_headers[b":path"].decode("latin-1"),
+        timeout_s=_timeout_s(values_by_name.get("grpc-timeout")),
+        encoding=values_by_name.get("grpc-encoding", "identity"),
         metadata=metadata,  # `-bin` values stay encoded
         http_status=http_status,
     )
@@ -127,7 +131,7 @@ def _timeout_s(text: str | None) -> float:
 
 
 class _Table(HeaderTable):
-    """An HPACK table that counts insertions."""
+    """An HPACK table that counts insertions, so that `HeaderReader` can tell when a block has changed it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -149,7 +153,8 @@ class HeaderReader:
         self._decoder.header_table = self._table
         self.cache: dict[bytes, RequestHeaders] = {}
         self.cache_bytes = 0
-        self._interned: dict[object, RequestHeaders] = {}  # by their fields, with the timeout rounded
+        # The keys are tuples of decoded fields, with the timeout rounded.
+        self._interned: dict[object, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:
         """Decode and parse request headers. Equal headers usually return the same object, unless they are large.

@@ -1,8 +1,12 @@
-"""Outgoing frames and send-side flow control (RFC 9113, section 5.2).
+"""The outgoing frames of a `ServerConnection`, and send-side flow control (RFC 9113, section 5.2).
 
-Data that exceeds a window is queued on its stream. So is data that exceeds the *room*, the amount that the socket can
-take now, because no other response can overtake data that is already in the output. Streams that wait only for the
-connection's window or for room are served round-robin, one frame each, so a large response does not delay small ones.
+Frames collect in an output buffer until `take_output`. Three limits restrict the response data that enters the buffer:
+the stream's window, the connection's window, and the *room*, which is the amount that the socket can take now. The room
+keeps the buffer short, because no other response can overtake data that is already in it.
+
+Data beyond a limit is queued on its stream. A stream has *drained* when that queue is empty again. Streams that wait
+only for the connection's window or for room are served round-robin, one frame each, so a large response does not delay
+small responses.
 """
 
 import sys
@@ -33,7 +37,8 @@ from kvstore.net.http2.headers import (
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
 
 _COPY_BYTES_MAX: Final = 1 << 20  # larger messages are not copied as a whole
-_TURN_BYTES: Final = 16 << 10  # the size of a frame while other streams wait; a unary response this small needs no room
+# The size of a frame while other streams are waiting. A unary response up to this size is sent even without room.
+_TURN_BYTES: Final = 16 << 10
 
 _DATA_TYPE_AND_FLAGS: Final = bytes((DATA, 0))
 _NOT_COMPRESSED: Final = b"\0"  # the first byte of a gRPC message prefix
@@ -75,8 +80,11 @@ class Sender:
         """The memory of the data that is blocked by flow control. A partly sent piece counts in full."""
         self.output_data_bytes = 0
         """The size of the data in the output buffer that came from `send`. Only this data is held as memoryviews."""
-        self.copied_bytes = 0  # the size of the other responses in the output buffer
+        # The size of the responses in the output buffer that came from `try_respond_at_once`.
+        self.copied_bytes = 0
+        # The output buffer.
         self.parts: list[bytes | memoryview] = []
+        # The streams that wait only for the connection's window or for room, in round-robin order.
         self._awaiting_connection_window: dict[int, Stream] = {}
         # The HPACK instruction that disables the dynamic table. It is sent with the first header block, then cleared.
         self._table_size_update = DISABLE_DYNAMIC_TABLE
@@ -169,6 +177,7 @@ class Sender:
         return self._enqueue(stream_id, stream, [prefix + message])
 
     def _enqueue(self, stream_id: int, stream: Stream, parts: list[bytes]) -> bool:
+        """Queue `parts` on the stream and send as much as possible. Return whether everything was sent."""
         if stream.send_queue is None:
             stream.send_queue = deque()
         stream.send_queue.extend(map(memoryview, parts))
@@ -236,7 +245,8 @@ class Sender:
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Send as much of one stream's queue as the windows allow, and return whether that was all.
 
-        No other stream can drain here: if one is waiting, the connection's window or the room is exhausted.
+        No other stream can drain here: a stream is only left waiting if the connection's window or the room is
+        exhausted.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream
@@ -247,37 +257,38 @@ class Sender:
 
     def _drain(self) -> list[int]:
         """Send frames round-robin while the window and the room last. Return the ids of the drained streams."""
-        ready = self._awaiting_connection_window
-        drained = []
-        while ready and self.connection_window > 0 and self.room_bytes > 0:
-            stream_id = next(iter(ready))
-            stream = ready.pop(stream_id)
+        ready_streams = self._awaiting_connection_window
+        drained_ids = []
+        while ready_streams and self.connection_window > 0 and self.room_bytes > 0:
+            stream_id = next(iter(ready_streams))
+            stream = ready_streams.pop(stream_id)
             assert stream.send_queue, f"stream {stream_id} is ready with nothing to send"
-            first = stream.send_queue[0]
-            frame_bytes = _TURN_BYTES if ready else self.peer_settings.frame_bytes_max
-            size = min(len(first), self.connection_window, stream.send_window, frame_bytes, self.room_bytes)
-            if size == len(first):
+            piece = stream.send_queue[0]
+            frame_bytes = _TURN_BYTES if ready_streams else self.peer_settings.frame_bytes_max
+            size = min(len(piece), self.connection_window, stream.send_window, frame_bytes, self.room_bytes)
+            if size == len(piece):
                 self.blocked_bytes -= _whole_size(stream.send_queue.popleft())
             else:
-                stream.send_queue[0] = first[size:]
+                stream.send_queue[0] = piece[size:]
 
             self.room_bytes -= size
             self.connection_window -= size
             stream.send_window -= size
             self.output_data_bytes += size
             header = size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big")
-            self.parts += (header, first[:size])
+            self.parts += (header, piece[:size])
 
             if not stream.send_queue:
-                drained.append(stream_id)
+                drained_ids.append(stream_id)
                 self._end_if_drained(stream_id, stream)
             elif stream.send_window > 0:
-                ready[stream_id] = stream
-        return drained
+                ready_streams[stream_id] = stream
+        return drained_ids
 
     # Headers
 
     def _end_if_drained(self, stream_id: int, stream: Stream) -> bool:
+        """Send the trailers if the call has ended and has no queued data. Return whether they were sent."""
         if stream.trailers is None or stream.send_queue:
             return False
         self._write_headers(stream_id, stream.trailers, END_HEADERS | END_STREAM)

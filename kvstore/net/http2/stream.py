@@ -17,8 +17,10 @@ MESSAGE_PREFIX_BYTES: Final = 5
 _PIECES_MAX: Final = 1024
 """The pieces of an incomplete message are joined once there are this many, to bound their per-object overhead."""
 
+# The approximate memory of a piece, apart from its data.
 _PIECE_OVERHEAD_BYTES: Final = 56
 
+# zlib's `wbits` argument for each supported `grpc-encoding`. Adding 16 selects the gzip format.
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
 
 ResponseData: TypeAlias = bytes | list[bytes] | tuple[bytes, ...]
@@ -59,7 +61,11 @@ class Compressed(bytes):
 
 
 class MessageReader:
-    """Reassembles the messages of one call. A message's pieces are joined at the end, to avoid repeated copying."""
+    """Reassembles the messages of one call from DATA frames.
+
+    A *piece* is the part of a message that one frame carries. The pieces are joined when the message is complete, to
+    avoid repeated copying.
+    """
 
     __slots__ = ("_bytes_max", "_is_compressed", "_pieces", "_prefix", "_size", "missing_bytes")
 
@@ -168,7 +174,11 @@ class Stream:
 
 
 class CallStarted(NamedTuple):
-    """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`, but see `Calls.starts_early`."""
+    """A new call.
+
+    This is emitted just before the call's first `MessageReceived` or `HalfClosed`. If `Calls.starts_early` selects the
+    call, it is emitted as soon as the headers arrive.
+    """
 
     stream_id: int
     headers: RequestHeaders

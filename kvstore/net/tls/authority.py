@@ -1,7 +1,8 @@
 """A small certificate authority (CA) that issues node and client certificates, with ECDSA P-256 keys.
 
-A node certificate names its node id and hosts, and is valid for both ends of a connection. A client certificate names a
-user and is valid only for the client's end, so it cannot pass for a node certificate on the peer port.
+`kv-admin certs` and secured local clusters use it. A node certificate names its node id and hosts, and is valid for
+both ends of a connection. A client certificate names a user and is valid only for the client's end, so it cannot pass
+for a node certificate on the peer port.
 """
 
 import ipaddress
@@ -77,6 +78,7 @@ class Authority:
         files = CertsDirectory(path).ca
         if files.cert.exists() or files.key.exists():
             raise TlsConfigError(f"{path} already has a CA; add certificates with 'kv-admin certs node' or 'client'")
+        # Check that the path is safe. Passing `created` also makes this create any missing directories.
         resolve_directory(path, created=[])
         key = ec.generate_private_key(ec.SECP256R1())
         name = _name(f"kvstore CA {secrets.token_hex(4)}")  # distinct, so that an old and a new CA can share a bundle
@@ -110,19 +112,21 @@ class Authority:
         return self._issue(self.directory.client(user), user, [usages], days=days)
 
     def _issue(self, files: KeyPair, name: str, extensions: Sequence[x509.ExtensionType], *, days: float) -> KeyPair:
+        """Generate a key, sign a certificate for it with the common name `name`, and write both to `files`."""
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _start_certificate(_name(name), key, days=days, is_ca=False).issuer_name(self._certificate.subject)
         for extension in extensions:
             builder = builder.add_extension(extension, critical=False)
-        for own in self._certificate.extensions:
-            if isinstance(own.value, x509.SubjectKeyIdentifier):
-                issuer = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
-                builder = builder.add_extension(issuer, critical=False)
+        for ca_extension in self._certificate.extensions:
+            if isinstance(ca_extension.value, x509.SubjectKeyIdentifier):
+                issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_extension.value)
+                builder = builder.add_extension(issuer_key_id, critical=False)
         _write_pair(files, builder.sign(self._key, hashes.SHA256()), key)
         return files
 
 
 def _is_current(path: Path) -> bool:
+    """Return whether the certificate at `path` exists and has not expired."""
     if not path.exists():
         return False
     certificate = x509.load_pem_x509_certificate(path.read_bytes())
@@ -146,6 +150,7 @@ def parse_host(host: str) -> x509.GeneralName:
 def _start_certificate(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, *, days: float, is_ca: bool
 ) -> x509.CertificateBuilder:
+    """Return a builder with the fields that all certificates have. The caller adds the issuer and signs."""
     now = _now()
     expires_at = now + timedelta(days=days)
     usage = x509.KeyUsage(

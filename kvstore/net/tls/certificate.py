@@ -1,4 +1,6 @@
-"""What an X.509 certificate says about its holder. Verifying signatures and validity periods is left to OpenSSL.
+"""Parses X.509 certificates and revocation lists, and checks which hosts and nodes a certificate is valid for.
+
+Verifying signatures and validity periods is left to OpenSSL.
 
 `cryptography` is imported on first use, because it takes 8 MiB of memory that a node without TLS does not need.
 """
@@ -101,7 +103,10 @@ class Certificate:
         return self.host_mismatch_reason(hosts)
 
     def _covers(self, host: str) -> bool:
-        """Match as in RFC 9525: the CN does not count, and a wildcard stands for one whole leftmost label."""
+        """Return whether the certificate is valid for `host`.
+
+        As in RFC 9525, the common name does not count, and a wildcard stands for one whole leftmost label.
+        """
         try:
             return str(ipaddress.ip_address(host.strip("[]"))) in self.ip_addresses
         except ValueError:
@@ -134,18 +139,18 @@ def parse_revoked(content: bytes) -> frozenset[Serial]:
     from cryptography import x509  # noqa: PLC0415
 
     try:
-        lists = [x509.load_pem_x509_crl(block) for block in _pem_blocks(content, b"X509 CRL")]
-        if not lists:
-            lists = [x509.load_der_x509_crl(content)]
+        revocation_lists = [x509.load_pem_x509_crl(block) for block in _pem_blocks(content, b"X509 CRL")]
+        if not revocation_lists:
+            revocation_lists = [x509.load_der_x509_crl(content)]
     except x509.InvalidVersion as error:
         raise ValueError(str(error)) from error
 
     revoked: set[Serial] = set()
-    for crl in lists:
+    for crl in revocation_lists:
         revoked.update((crl.issuer.rfc4514_string(), entry.serial_number) for entry in crl)
     return frozenset(revoked)
 
 
 def _pem_blocks(content: bytes, label: bytes) -> list[bytes]:
-    """Split a PEM file. A truncated last block is included, so that parsing it fails."""
+    """Return the PEM blocks of the type `label`. A truncated last block is included, so that parsing it fails."""
     return re.findall(rb"-----BEGIN %b-----.*?(?:-----END %b-----|\Z)" % (label, label), content, re.DOTALL)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 NODE_URI_PREFIX: Final = "urn:kvstore:node:"
-"""Followed by a node id, this subject alternative name makes a certificate valid for that node only."""
+"""A certificate with a subject alternative name such as `urn:kvstore:node:3` is valid only for that node id."""
 
 
 class TlsConfigError(Exception):

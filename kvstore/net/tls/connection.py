@@ -16,6 +16,7 @@ from kvstore.net.tls.credentials import TlsCredentials, describe_ssl_error
 
 logger = logging.getLogger(__name__)
 
+# The first bytes of a connection show whether the other side speaks TLS or plaintext HTTP/2.
 _HANDSHAKE_RECORD: Final = b"\x16"
 _ALERT_RECORD: Final = b"\x15"
 _HTTP2_PREFACE_START: Final = b"PRI"
@@ -36,7 +37,9 @@ def warn_if_tls_on_plaintext_port(first_bytes: bytes, transport: asyncio.BaseTra
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol of a socket, and the transport of the application. Call `handshake`, then `start`.
+    """A TLS layer, which acts as the asyncio protocol of a socket and as the transport of the application.
+
+    Call `handshake`, and then `start`.
 
     If the other side has presented a certificate, `get_extra_info` also accepts these names:
 
@@ -50,8 +53,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def __init__(self, credentials: TlsCredentials) -> None:
         self._credentials = credentials
+        # Encrypted bytes on their way from the socket to OpenSSL, and from OpenSSL to the socket.
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
+        # The application's protocol. It is None before `start`, and after the connection is lost.
         self._protocol: asyncio.Protocol | None = None
         self._info: dict[str, object] = {}
         self._first_bytes = b""
@@ -60,7 +65,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._error: TlsError | None = None
 
     async def wait_for_client(self) -> None:
-        """Wait until the client of an accepted connection begins its handshake. Raise like `handshake`."""
+        """Wait until the client of an accepted connection begins its handshake. Raises the errors of `handshake`."""
         await self._wait_for_records(is_server=True)
 
     async def handshake(self, check: CertificateCheck, *, server_name: str | None = None) -> None:
@@ -145,6 +150,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return self._credentials.check_revocation(chain, self) or check(certificate)
 
     async def _wait_for_records(self, *, is_server: bool) -> None:
+        """Wait for handshake input. Raise `TlsError` if the other side speaks plaintext, and tell a client why."""
         while not self._incoming.pending:
             await self._wait_for_input()
         if self._first_bytes.startswith((_HANDSHAKE_RECORD, _ALERT_RECORD)):
@@ -168,11 +174,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise ConnectionResetError("the connection was closed during the TLS handshake")
 
     def _send_records(self) -> None:
+        """Write the TLS records that OpenSSL has produced to the socket."""
         records = self._outgoing.read()
         if records and not (self._is_half_closed or self._socket.is_closing()):
             self._socket.write(records)
 
     def _fail(self, error: ssl.SSLError) -> None:
+        """Abort the connection, and keep the first error for `connection_lost` to report."""
         self._error = self._error or TlsError(describe_ssl_error(error))
         self._socket.abort()
 

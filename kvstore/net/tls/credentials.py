@@ -86,6 +86,7 @@ class TlsCredentials:
         self.handshake_failures = 0
         self._crl_content: bytes | None = None
         self._revoked: frozenset[Serial] = frozenset()
+        # The certificate chain of each connection, so that `reload` can abort it after a revocation.
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, set[Serial]] = WeakKeyDictionary()
         self._load_revocations()
 
@@ -99,7 +100,10 @@ class TlsCredentials:
         return None
 
     def check_revocation(self, chain: Sequence[Certificate], connection: asyncio.WriteTransport) -> str | None:
-        """Return an error text if `chain` has a revoked certificate. If one is revoked later, abort `connection`."""
+        """Return an error message if `chain` has a revoked certificate, or None.
+
+        `connection` is remembered, and is aborted if a certificate in `chain` is revoked later.
+        """
         self._connections[connection] = {certificate.serial for certificate in chain}
         return self._check_not_revoked(chain)
 
@@ -115,8 +119,8 @@ class TlsCredentials:
                 await self.reload()
 
     async def reload(self) -> None:
-        """Adopt the files on disk if they have changed and are usable. Otherwise log why they are not."""
-        revoked = self._revoked
+        """Adopt the files on disk if they have changed. If they are unusable, log why and keep the current files."""
+        previously_revoked = self._revoked
         failure = None
         for load in (self._load_revocations, self._reload_certificates):  # one may fail without the other
             try:
@@ -128,7 +132,7 @@ class TlsCredentials:
             logger.error("cannot reload TLS files; keeping the previous ones", extra={"reason": failure})
         self.reload_error = failure
 
-        if self._revoked is not revoked:
+        if self._revoked is not previously_revoked:
             logger.info("reloaded the revocation list", extra={"file": self.config.crl_file})
             for connection, serials in list(self._connections.items()):
                 if serials & self._revoked:
@@ -184,19 +188,20 @@ class TlsCredentials:
         return None
 
     def _warn(self) -> None:
+        """Log a warning if this node's certificate has the wrong names, and for each certificate near its expiry."""
         config = self.config
-        own = self.current.certificate
-        problem = self._check_own_names(own)
+        own_certificate = self.current.certificate
+        problem = self._check_own_names(own_certificate)
         if problem:
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
-        for certificate in (own, *self.current.intermediates, *self.current.authorities):
-            remaining = certificate.not_after - datetime.now(UTC)
+        for certificate in (own_certificate, *self.current.intermediates, *self.current.authorities):
+            time_left = certificate.not_after - datetime.now(UTC)
             # Short-lived certificates are usually renewed automatically, when a third of their life is left.
             # Warn only when a quarter is left, which means that the renewal is overdue.
             lifetime = certificate.not_after - certificate.not_before
-            if remaining < min(_EXPIRY_WARNING, lifetime / 4):
+            if time_left < min(_EXPIRY_WARNING, lifetime / 4):
                 path = config.trusted_ca_file if certificate in self.current.authorities else config.cert_file
-                message = "certificate expires soon" if remaining > timedelta() else "certificate has expired"
+                message = "certificate expires soon" if time_left > timedelta() else "certificate has expired"
                 fields = {"file": path, "common_name": certificate.common_name, "expires": certificate.not_after}
                 logger.warning("%s; renew it", message, extra=fields)
 
@@ -225,6 +230,7 @@ def _read(path: Path) -> bytes:
 
 
 def _read_files(config: TlsConfig) -> tuple[bytes, ...]:
+    """Return the contents of the certificate, key and CA file. The last is empty if there is no CA file."""
     paths = (config.cert_file, config.key_file, config.trusted_ca_file)
     return tuple(_read(path) if path else b"" for path in paths)
 
@@ -237,6 +243,7 @@ def _parse(parse: Callable[[bytes], T], content: bytes, problem: str) -> T:
 
 
 def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
+    """Validate the result of `_read_files` and build the SSL contexts, or raise `TlsConfigError`."""
     path = config.cert_file
     ca_path = config.trusted_ca_file
     cert_pem, _, ca_pem = content
@@ -271,6 +278,7 @@ def _check_intermediates(files: LoadedFiles) -> str | None:
 
 
 def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
+    """Build the SSL context for one end of a connection, or raise `TlsConfigError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = config.min_version
     context.maximum_version = config.max_version
@@ -308,6 +316,7 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
 
 
 def _openssl_ciphers(suites: Sequence[str]) -> str:
+    """Convert IANA names of cipher suites to an OpenSSL cipher string."""
     names = [suite for suite in suites if suite not in _TLS_1_3_SUITES]  # TLS 1.3 suites are always enabled
     unknown = [name for name in names if name not in _CIPHER_NAMES]
     if unknown:

@@ -1,7 +1,11 @@
-"""What a node does about peers on another timeline (`kvstore.state.timeline`). The server and the simulator use it.
+"""Decides whether a node may keep serving when its history differs from a peer's.
 
-Such peers reject each other's handshakes, so they never form a quorum or copy slots or snapshots from each other.
-Either side may hold acknowledged writes, so neither is repaired automatically. The side that has a quorum goes on.
+Two nodes have *diverged* if they have applied different values in the same slot. They detect this by comparing
+timelines (`kvstore.state.timeline`), and then reject each other's handshakes. So they never form a quorum together, or
+copy slots or snapshots from each other.
+
+Either side may hold acknowledged writes, so neither is repaired automatically. The side that has a quorum keeps
+serving. The server and the simulator both use this module.
 """
 
 from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
@@ -9,15 +13,17 @@ from kvstore.replica.membership.changes import format_nodes
 
 
 class Divergence:
-    """Tracks which peers have another timeline than the node `acceptor_id`, and which are known to share it."""
+    """Tracks which peers have diverged from the node `acceptor_id`, and which are known to share its timeline."""
 
     def __init__(self, acceptor_id: AcceptorId) -> None:
         self._acceptor_id = acceptor_id
+        # For each diverged peer, a slot at or before which the two histories differ.
         self._diverged_slots: dict[AcceptorId, int] = {}
+        # This node and the connected peers that share its timeline.
         self._agreeing = {acceptor_id}
 
     def on_diverged(self, peer: AcceptorId, slot: int) -> None:
-        """Record that `peer` has applied another value at or before `slot`."""
+        """Record that `peer` and this node have applied different values at or before `slot`."""
         self._diverged_slots[peer] = slot
         self._agreeing.discard(peer)
 
@@ -27,7 +33,7 @@ class Divergence:
         self._agreeing.add(peer)
 
     def on_link_lost(self, peer: AcceptorId) -> None:
-        """Record that `peer` must be compared again."""
+        """Stop counting `peer` as agreeing, until new handshakes have compared the timelines again."""
         self._agreeing.discard(peer)
 
     def is_confirmed(self, configuration: Configuration) -> bool:
@@ -35,12 +41,12 @@ class Divergence:
         return len(self._agreeing.intersection(configuration.voters)) >= configuration.quorum_size
 
     def is_in_doubt(self, configuration: Configuration) -> bool:
-        """Return whether the node must serve nothing for now, because it may be the one that has diverged."""
+        """Return whether the node must serve nothing for now: a member has diverged, and no quorum agrees yet."""
         has_diverged_member = not self._diverged_slots.keys().isdisjoint(configuration.members)
         return has_diverged_member and not self.is_confirmed(configuration)
 
     def is_outvoted(self, configuration: Configuration) -> bool:
-        """Return whether the node must stop for good, because the voters that may share its timeline are no quorum."""
+        """Return whether the node must stop for good, because too few voters are left that may share its timeline."""
         possibly_agreeing = configuration.voters - self._diverged_slots.keys()
         return len(possibly_agreeing) < configuration.quorum_size
 

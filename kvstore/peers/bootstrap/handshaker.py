@@ -1,4 +1,4 @@
-"""Peer handshakes that are backed by the acceptor log. The server and the simulator both use them.
+"""Creates and verifies peer handshakes with the data in the acceptor log, for the server and the simulator.
 
 A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
 the sender's storage id, incarnation and log sequence. Peers remember the highest numbers that they have seen, and
@@ -21,7 +21,7 @@ class LogHandshaker:
     Args:
         log: The node's acceptor log. It supplies the node's identity, and stores each peer's highest log sequence.
         store: The node's state, whose timeline is compared with each peer's. None if it has no state yet.
-        start_id: Random for each start of the node.
+        start_id: A random number that identifies this start of the node.
         address: The peer address that the node advertises.
         release: The release of the node's software.
         clock: Supplies the node's time, and receives the peers' times.
@@ -55,7 +55,7 @@ class LogHandshaker:
 
     @property
     def last_run(self) -> Run | None:
-        """The newest run of the node's timeline."""
+        """The newest run (a stretch of consecutive slots) in the node's timeline, or None if there is none."""
         return self._store.timeline.last_run if self._store else None
 
     def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:

@@ -1,7 +1,8 @@
 """Cluster bootstrap: the initial members agree on each other's storage ids, from which the cluster id is derived.
 
-Each node polls the others in `--peers` with `Hello`, and learns a peer's storage id only from that peer. It finishes
-when its set of ids is complete and every peer has replied with the same set.
+Each node polls the others in `--peers` with the `Hello` call, and learns a peer's storage id only from that peer. A
+peer has *confirmed* once it has replied with the same complete set of ids that the node holds. The node finishes when
+every peer has confirmed.
 
 Two nodes cannot finish with different sets. Suppose A finishes with S and B with T. A counts only replies to queries
 sent after its set last became S (`ids_version` counts the changes), so B held S at a time t after A's last change.
@@ -13,8 +14,9 @@ A node that reaches an already bootstrapped peer adopts that peer's set if the s
 If the set lists another id for the node, its data directory was replaced. The node may then have lost promises and must
 not vote.
 
-A peer with another member list or other settings is never counted. Neither node can tell which of them is wrong, so
-both report the difference and keep polling until one is restarted with the right flags.
+A peer with a different member list or different settings is never counted. Neither node can tell which of them is
+wrong, so both report a *difference*, which is a message for the operator. They keep polling until one of them is
+restarted with the right flags.
 """
 
 import asyncio
@@ -114,25 +116,28 @@ class ClusterBootstrap:
         self._storage_id = storage_id
         self._settings = pb.InitialSettings(cluster_token=cluster_token, restored_from=restored_from)
         self._settings.peers.update(peers.items())
+        # The ids learned so far, how often that set has changed, and the peers that have confirmed the current set.
         self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
         self._ids_version = 0
         self._confirmed: set[NodeId] = set()
         self._persisted = identity
         self._auto_join = auto_join
         self._peers_flag = peers_flag
-        self._differences: dict[str, int] = {}  # each with the number of queries after which it is forgotten
-        # The latest difference that reports a cluster formed without this node, mapped to the address of a member.
+        # Maps each difference to the number of queries after which it is forgotten.
+        self._differences: dict[str, int] = {}
+        # At most one entry. Its key is the latest difference that reports a cluster formed without this node, and its
+        # value is the address of a member of that cluster.
         self._smaller_cluster: dict[str, str] = {}
         self._finish_if_confirmed()
 
     @property
     def differences(self) -> list[str]:
-        """How other nodes have recently disagreed with this one, each with a remedy."""
+        """Messages that say how other nodes have recently disagreed with this node, and what to do about it."""
         return sorted(self._differences)
 
     @property
     def smaller_cluster_address(self) -> str | None:
-        """The address of a peer that, as one of `differences` says, has formed a cluster without this node."""
+        """The address of a peer that recently reported a cluster formed without this node, or None."""
         for difference, address in self._smaller_cluster.items():
             if difference in self._differences:
                 return address
@@ -146,7 +151,7 @@ class ClusterBootstrap:
         return tuple(node_id for node_id in self.other_nodes if node_id not in self._confirmed)
 
     def make_query(self) -> HelloQuery:
-        """Build the next request to send to a peer."""
+        """Build the next request to send to a peer, and forget the differences that have expired."""
         self._differences = {text: queries - 1 for text, queries in self._differences.items() if queries}
         request = pb.HelloRequest(
             protocol_version=PROTOCOL_VERSION,
@@ -177,7 +182,7 @@ class ClusterBootstrap:
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """Return this node's identity and known storage ids, with an error if it refuses the caller."""
-        # A node with a mistake in its own address cannot be reached, so its requests are the only sign of it.
+        # A node whose own address is wrong cannot be polled, so only its requests reveal the mistake.
         has_other_settings = request.HasField("settings") and request.settings != self._settings
         if self.outcome is None and has_other_settings:
             self._note(self._describe_mismatch(request.node_id, request.settings))
@@ -198,6 +203,7 @@ class ClusterBootstrap:
         self._persisted = identity
 
     def _record_peer(self, node_id: NodeId, ids_version: int, reply: pb.HelloReply) -> None:
+        """Record a peer's storage id, and count the peer as confirmed if it holds the same complete set of ids."""
         if self._storage_ids.get(node_id) != reply.storage_id:
             duplicates = [other for other, storage_id in self._storage_ids.items() if storage_id == reply.storage_id]
             if duplicates:
@@ -217,13 +223,14 @@ class ClusterBootstrap:
         self._finish_if_confirmed()
 
     def _on_cluster_found(self, node_id: NodeId, reply: pb.HelloReply) -> None:
+        """Handle the reply of a peer that already has a cluster: adopt that cluster, fail, or keep waiting."""
         storage_ids = _decode_storage_ids(reply)
-        expected = storage_ids.get(self.node_id)
-        is_foreign = expected != self._storage_id
+        listed_storage_id = storage_ids.get(self.node_id)
+        is_outsider = listed_storage_id != self._storage_id
         # A peer with an incomplete member list may have formed a smaller cluster. The other nodes then keep waiting.
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
 
-        if is_foreign and is_minority and not self._auto_join:
+        if is_outsider and is_minority and not self._auto_join:
             difference = (
                 f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: to "
                 "keep its data, restart this node so that it joins that cluster; to start afresh, restart that node "
@@ -233,14 +240,14 @@ class ClusterBootstrap:
             self._note(difference)
         elif reply.error:
             self.outcome = BootstrapFailure(
-                reply.error, needs_replacement=is_foreign and bool(expected), cluster_exists=is_foreign
+                reply.error, needs_replacement=is_outsider and bool(listed_storage_id), cluster_exists=is_outsider
             )
         elif derive_cluster_id(storage_ids) != reply.cluster_id:
             self._fail(
                 f"node {node_id} reports cluster id {reply.cluster_id.hex()}, "
                 f"but its members' storage ids hash to {derive_cluster_id(storage_ids).hex()}"
             )
-        elif is_foreign:
+        elif is_outsider:
             identity = ClusterIdentity(reply.cluster_id, storage_ids)
             self._fail(_describe_non_member(self.node_id, self._storage_id, identity))
         elif reply.settings.peers != self._settings.peers:
@@ -257,6 +264,7 @@ class ClusterBootstrap:
         self.outcome = BootstrapFailure(reason)
 
     def _note(self, difference: str) -> None:
+        """Remember a difference for the operator, or renew its lifetime if it is already known."""
         if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
             self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
 
@@ -280,6 +288,7 @@ class ClusterBootstrap:
         )
 
     def _check_request(self, request: pb.HelloRequest) -> str | None:
+        """Return the reason to refuse a `Hello` request, or None."""
         caller = NodeId(request.node_id)
         if request.protocol_version != PROTOCOL_VERSION:
             return (
@@ -346,12 +355,12 @@ async def bootstrap_cluster(
     async def poll(node_id: NodeId) -> None:
         address = bootstrap.peers[node_id]
         # With TLS, refuse a peer whose certificate does not identify it as the expected node.
-        to_peer = connector.with_certificate_check(
+        peer_connector = connector.with_certificate_check(
             lambda certificate: certificate.node_mismatch_reason(node_id, [address])
         )
         while True:
             query = bootstrap.make_query()
-            reply = await to_peer.call_hello(address, query.request)
+            reply = await peer_connector.call_hello(address, query.request)
             if reply is None:
                 unreachable.add(node_id)
             else:

@@ -1,8 +1,11 @@
 """Joining a running cluster, as a new node or in place of a lost disk. The simulator runs this code too.
 
-The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The request is
-idempotent, so the node can be interrupted anywhere. It stores the reply, fetches a snapshot and runs as a learner until
-the leader promotes it.
+The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The peer
+addresses that it tries are called *seeds*. The request is idempotent, so the node can be interrupted anywhere. The node
+stores the reply, fetches a snapshot and runs as a learner until the leader promotes it.
+
+`Joiner` makes the joining node's decisions, and `ClusterContact` makes its calls. The member that is asked uses
+`parse_join_request` and `make_join_reply`.
 
 A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
 acceptor, so the promises that it has lost belong to an id that never votes again.
@@ -44,7 +47,7 @@ class JoinFailed(Exception):
 
 
 def must_rejoin(log: AcceptorLog) -> bool:
-    """Return whether the log replaces a member's corrupt one and has not been admitted to the cluster yet."""
+    """Return whether the node was a member, has reset its corrupt log, and has not been admitted again yet."""
     return log.replaced_log is not None and log.replaced_log.was_member
 
 
@@ -122,6 +125,7 @@ class Joiner:
             self.add_seeds(_started_addresses(configuration))
         if not self._seeds:
             raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
+        # The seeds that have answered as members of a different cluster.
         self._foreign_seeds: set[str] = set()
         self._current_seed = self._seeds[0]
 
@@ -165,6 +169,7 @@ class Joiner:
     def _store_membership(
         self, reply: pb.JoinReply, *, configuration: ClusterConfiguration, initial: ClusterConfiguration
     ) -> None:
+        """Persist the cluster that has admitted this node. Raise `JoinFailed` if it no longer lists the node."""
         identity = self._log.identity
         member = configuration.acceptor_id_of(identity.node_id)
         if member is None or configuration.storage_ids.get(member) != identity.storage_id:
@@ -185,6 +190,7 @@ class Joiner:
         )
 
     def _on_refusal(self, refusal: Refusal, configuration: ClusterConfiguration) -> None:
+        """Prepare the next attempt after a refusal, or raise `JoinFailed` if no further attempt can succeed."""
         self.waiting_for = refusal.message
         if refusal.reason in _TEMPORARY_REASONS:
             self.add_seeds(_started_addresses(configuration))
@@ -259,7 +265,8 @@ def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
 
     `reply` answers an empty `JoinRequest`, which only asks for the members.
 
-    An invalid reply is ignored. So is one from another cluster, which may have taken over a former member's address.
+    An invalid reply is ignored. A reply from another cluster is ignored too, because that cluster may have taken over a
+    former member's address.
     """
     assert log.cluster_info is not None, "the node has not joined"
     if reply.cluster_id != log.cluster_info.cluster_id:

@@ -1,4 +1,8 @@
-"""The files of a snapshot's receiver: the download next to the state database, and the rename that installs it."""
+"""The file operations of a node that receives a snapshot.
+
+`install.SnapshotFetcher` downloads the snapshot to `state.db.incoming`, next to the state database. Renaming that file
+to `state.db` installs the snapshot.
+"""
 
 import sqlite3
 from collections.abc import Callable
@@ -20,7 +24,8 @@ class DiskSnapshotFiles:
         self._available_bytes = available_bytes
         self._incoming = state_db.with_name(f"{state_db.name}.incoming")
         self._connection: sqlite3.Connection | None = None
-        self.discard()  # left by an earlier process
+        # An earlier process may have left a partial download.
+        self.discard()
 
     def available_bytes(self) -> int:
         """Return the free disk space."""
@@ -37,7 +42,7 @@ class DiskSnapshotFiles:
         self._incoming.unlink(missing_ok=True)
 
     def install(self, store: Store, index: KeyIndex) -> None:
-        """Switch `store` to the download."""
+        """Make the download the database of `store`. `index` is the key index of the download."""
         self._close()
         failpoint("install.before")
         replace_state(store, index, new=self._incoming, state_db=self._state_db)
@@ -50,7 +55,9 @@ class DiskSnapshotFiles:
 
 
 def replace_state(store: Store, index: KeyIndex, *, new: Path, state_db: Path) -> None:
-    """Make the closed database `new`, whose keys are in `index`, the state of `store`. Readers keep the old file.
+    """Rename the database `new` to `state_db`, and switch `store` to it.
+
+    `new` must be closed, and `index` must be its key index. Readers that are already open keep reading the old file.
 
     Raises:
         StorageError: On an I/O error. The next start finds either the old database or the new one.

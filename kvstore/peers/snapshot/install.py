@@ -1,17 +1,19 @@
 """Snapshot installation: how a node that has no state, or lags behind its peers' logs, catches up.
 
-A worker thread stores each frame in a temporary database and adds its keys to a new index, while the next frame arrives
-and the node keeps voting and serving. Then a single rename between two iterations of the node's loop makes that file
-the state database. The node therefore pauses for a time that does not depend on the snapshot's size, and a crash leaves
-either the old database or the new. Only that rename waits for the disk on the loop, right after the thread's last sync
-has shown that the disk works.
+A peer *offers* a snapshot when its log no longer has the slots that this node needs. The snapshot arrives as a series
+of frames (see `stream`). A worker thread stores each frame in a temporary database and adds its keys to a new index,
+while the node keeps voting and serving.
+
+Then a single rename, between two iterations of the node's loop, makes that file the state database. The node's pause
+therefore does not depend on the snapshot's size, and a crash leaves either the old database or the new one. The rename
+is the only step in which the loop waits for the disk, and the thread's last sync has just shown that the disk works.
 
 Installing a snapshot discards the node's log, so the log is preferred: a download is abandoned as soon as the node
 applies a slot by other means.
 
-A volume need not hold two databases. If the snapshot fits only in the place of the outdated state, the node deletes
-that and starts again, as after `kv-admin rebuild`. It keeps its promises and votes, which are in the log. It does
-not delete a state that other lagging voters would need if the sender were lost.
+A volume need not have room for two databases. If the snapshot fits only in place of the outdated state, the node
+deletes its state and starts again, as after `kv-admin rebuild`. The node keeps its promises and votes, which are in the
+log. It does not delete a state that other lagging voters would need if the sender were lost.
 """
 
 import asyncio
@@ -43,13 +45,19 @@ Fetch: TypeAlias = Callable[[AcceptorId, pb.SnapshotRequest, ChunkHandler], Awai
 """Passes a peer's snapshot to a handler, chunk by chunk. Raises `SnapshotTransferError`."""
 
 MARGIN_BYTES: Final = 32 << 20
-"""Left for the reserve file, the acceptor log and the WAL, so that a download never fills the disk."""
+"""Disk space that a download leaves free for the reserve file, the acceptor log and the WAL."""
 
+# The pause between the attempts of a starting node.
 _RETRY_S: Final = 0.2
-_OTHER_LOGS_WAIT_S: Final = 0.1  # after an offer, the replica asks the other peers, whose logs may reach further back
+# The pause after an offer. Meanwhile the replica asks the other peers, whose logs may reach further back.
+_OTHER_LOGS_WAIT_S: Final = 0.1
+# The pause after a snapshot turned out to be invalid or could not be stored.
 _DISCARDED_RETRY_S: Final = 2.0
+# How often the progress of a download is logged.
 _PROGRESS_INTERVAL_S: Final = 2.0
+# An interrupted download is deleted if no new offer arrives within this time.
 _PARTIAL_DOWNLOAD_KEPT_S: Final = 10.0
+# How often a node without room checks its free space.
 _ROOM_POLL_S: Final = 0.5
 _SIZE_RECHECK_S: Final = 60.0  # a node without room asks this often whether the snapshot has become smaller
 
@@ -102,13 +110,16 @@ class SnapshotFetcher:
         self._report = report
         self._on_installed = on_installed
         self._run_blocking = run_blocking
+        # Completed with the next peer that offers a snapshot.
         self._offer: asyncio.Future[AcceptorId] | None = None
-        self._applied_end_at_offer: dict[AcceptorId, int] = {}  # the store's, at each peer's latest offer
+        # For each peer, this node's `applied_end` when that peer last offered a snapshot.
+        self._applied_end_at_offer: dict[AcceptorId, int] = {}
         self._replica: Replica | None = None  # None while the node is starting
         self._lacks_room = False
         # The store's `applied_end` when the download began, and the lowest `applied_end` of a useful snapshot.
         self._applied_end = 0
         self._min_applied_end = 0
+        # The current download. `_writing` is the operation that the worker thread is running, if any.
         self._writer: SnapshotWriter | None = None
         self._writing: asyncio.Future[None] | None = None
         self._summary: Summary | None = None
@@ -122,7 +133,7 @@ class SnapshotFetcher:
         peers: Callable[[], list[AcceptorId]],
         refresh_peers: Callable[[], Awaitable[None]],
     ) -> None:
-        """Give a node that cannot start without it a snapshot of all slots below `min_applied_end`.
+        """Install a snapshot of at least the slots below `min_applied_end`, in a node that needs it to start.
 
         The node receives no log entries yet, so `refresh_peers` must find out if the members have changed.
         """
@@ -162,6 +173,7 @@ class SnapshotFetcher:
             self._discard()
 
     async def _next_offer(self) -> AcceptorId:
+        """Wait for an offer and return its sender. Delete any partial download if the offers have stopped."""
         offer: asyncio.Future[AcceptorId] = asyncio.get_running_loop().create_future()
         self._offer = offer
         if self._writer is not None or self._lacks_room:
@@ -172,6 +184,7 @@ class SnapshotFetcher:
         return await offer
 
     async def _catch_up(self, replica: Replica, post: Post, source: AcceptorId) -> None:
+        """Download a snapshot from `source`, and install it if the running replica still needs it."""
         index = await self._download(source, self._store.applied_end + 1)
         if index is None:
             return
@@ -196,12 +209,13 @@ class SnapshotFetcher:
 
     @property
     def _has_log_resumed(self) -> bool:
+        """Whether the node has applied slots from the log since this attempt to fetch a snapshot began."""
         return self._store.applied_end != self._applied_end
 
     # Downloading
 
     async def _download(self, source: AcceptorId, min_applied_end: int) -> KeyIndex | None:
-        """Download a snapshot and return its key index. Log a failure and return None."""
+        """Download a snapshot and return its key index. On failure, log the reason and return None."""
         self._applied_end = self._store.applied_end
         self._min_applied_end = min_applied_end
         peer = node_id_of(source)
@@ -224,7 +238,10 @@ class SnapshotFetcher:
         return None
 
     async def _transfer_and_resume(self, source: AcceptorId) -> KeyIndex:
-        """Resume interrupted transfers for as long as each gets further. Only the same sender can resume one."""
+        """Transfer a snapshot, and resume after each interruption as long as the last attempt stored new rows.
+
+        A transfer can be resumed only by the sender that began it.
+        """
         while True:
             first_row = self._next_row
             try:
@@ -239,6 +256,7 @@ class SnapshotFetcher:
         return 0 if self._writer is None else self._writer.next_row
 
     async def _transfer(self, source: AcceptorId) -> KeyIndex:
+        """Make one attempt to fetch and store the rest of the snapshot, and return its key index."""
         decoder = FrameDecoder()
 
         async def on_chunk(chunk: bytes) -> None:
@@ -265,6 +283,7 @@ class SnapshotFetcher:
         return self._writer.index
 
     def _start_writing(self, frame: Frame) -> None:
+        """Hand a frame to the worker thread, without waiting for it to be stored."""
         if frame.kind is FrameKind.SUMMARY:
             self._begin(Summary.decode(frame.payload))
             return
@@ -276,6 +295,7 @@ class SnapshotFetcher:
         self._writing = asyncio.ensure_future(self._run_blocking(partial(self._writer.write, frame)))
 
     async def _finish_writing(self) -> None:
+        """Wait for the worker thread to finish its operation, even if this task is cancelled."""
         if (writing := self._writing) is None:
             return
         try:
@@ -287,6 +307,7 @@ class SnapshotFetcher:
             self._writing = None
 
     def _begin(self, summary: Summary) -> None:
+        """Check that the announced snapshot is useful and fits on the disk, and start or resume its download."""
         if summary.applied_end < self._min_applied_end:
             raise _NotNeeded(f"it ends at index {summary.applied_end}, and this node needs {self._min_applied_end}")
         if not summary.first_row:
@@ -349,9 +370,11 @@ class SnapshotFetcher:
             if not self._lacks_room or self._room_bytes >= needed_bytes:
                 return
             if self._should_delete_state(self._summary.size_bytes):
-                return  # to see first whether a peer still sends the snapshot
+                # Download again first: the state is deleted only if a peer still sends the snapshot.
+                return
 
     def _should_delete_state(self, size_bytes: int) -> bool:
+        """Return whether deleting the state is safe and would make room for a snapshot of `size_bytes`."""
         if self._replica is None or self._replica.is_quarantined or self._has_log_resumed:
             return False
         if self._replica.status().first_slot == 0:  # the next start would build the same state again from the log
@@ -360,9 +383,10 @@ class SnapshotFetcher:
         return would_fit and self._is_quorum_ahead(self._replica)
 
     def _is_quorum_ahead(self, replica: Replica) -> bool:
-        """Return whether a quorum without this node has all that its state contains (Safe truncation).
+        """Return whether a quorum of other voters has every slot that this node has applied.
 
-        A peer's offer proves that it does. An unreachable peer proves nothing, because it may lag even further.
+        This preserves the invariant "Safe truncation". A peer's offer proves that the peer is ahead of this node. An
+        unreachable peer does not count, because it may lag even further.
         Only the newest configuration counts: a voter that it has removed would never make an offer.
         """
         configuration = replica.configurations()[-1].configuration
@@ -371,6 +395,7 @@ class SnapshotFetcher:
         return is_quorum(configuration, ahead)
 
     def _on_enough_room(self) -> None:
+        """Withdraw the report that the node lacks room, if there was such a report."""
         if self._lacks_room:
             self._lacks_room = False
             self._report(None)

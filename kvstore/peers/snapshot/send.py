@@ -1,11 +1,16 @@
 """Streaming a snapshot from a running node, to a peer or as a backup.
 
-Nothing is written to disk or cached. A worker thread reads and verifies the next frame while this one is being sent.
+Nothing is written to disk or cached. A worker thread reads and verifies the next frame (see `stream`) while the current
+frame is being sent.
 
-A transfer pauses garbage collection. A transfer to a peer also pins the log against truncation, because the peer needs
-the slots that follow the snapshot. The pause and the pin may each use half of the disk's spare space, and both lapse if
-the receiver stops reading, so that the transfer fails instead of the node. A leader also lets a transfer fail before
-uncollected garbage would make it refuse writes (`Pressure`).
+A transfer keeps the node from deleting data that the receiver still needs:
+
+- It pauses *garbage collection*, the deletion of compacted history rows.
+- A transfer to a peer also *pins* the log against truncation, because the peer needs the slots after the snapshot.
+
+The pause and the pin may each use half of the disk's spare space, and both expire if the receiver stops reading. The
+transfer then fails, but the node does not run out of space. A leader also lets a transfer fail before uncollected
+garbage would force it to refuse writes (see `Pressure`).
 """
 
 import asyncio
@@ -28,7 +33,7 @@ from kvstore.state.store import Phase, StoreMaintainer
 T = TypeVar("T")
 
 Post: TypeAlias = Callable[[Callable[[float], None]], None]
-"""Has the node's loop call a function, with the current time, before its next iteration."""
+"""Schedules a function, which the node's loop calls with the current time before its next iteration."""
 
 RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Calls a function without blocking the event loop, like `asyncio.to_thread`."""
@@ -101,13 +106,14 @@ class SnapshotSender:
         self._frame_rows_max = frame_rows_max
 
     async def stream(self, request: pb.SnapshotRequest | None = None) -> AsyncGenerator[bytes, None]:
-        """Yield the current state in chunks of at most 256 KiB, for a peer's `request` or else as a backup.
+        """Yield the current state in chunks of at most 256 KiB. `request` is a peer's, or None for a backup.
 
         Raises:
             SnapshotTransferError: If the state is corrupt or cannot be read, or the receiver was too slow.
         """
         replica = self._replica
         store = self._store
+        # A token that identifies this transfer as the owner of its pause and its pin.
         transfer = object()
         await self._wait_until_ready()
 
@@ -119,6 +125,7 @@ class SnapshotSender:
         log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))
 
         def hold() -> None:
+            """Start or extend the pause of garbage collection and, for a peer, the pin on the log."""
             if store.history_version == version:  # otherwise the transfer fails at its next frame
                 store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
             gc_timeout.restart()
@@ -145,7 +152,7 @@ class SnapshotSender:
                 store.resume_garbage_collection(transfer)
 
     async def _wait_until_ready(self) -> None:
-        """Return between two slots, once garbage collection has caught up or is paused for another transfer anyway."""
+        """Wait until no slot is partly applied, and garbage collection is either not urgent or already paused."""
         store = self._store
         while True:
             await between_iterations(self._post, lambda _now: None)
@@ -159,9 +166,11 @@ class SnapshotSender:
 
     @property
     def _history_version(self) -> str:
+        """A name for this node's history rows. A transfer can continue only while the name stays the same."""
         return "{}/{}.{}".format(self._name, *self._store.history_version)
 
     async def _read_frames(self, request: pb.SnapshotRequest | None) -> AsyncGenerator[Frame, None]:
+        """Yield the frames of the snapshot, reading one frame ahead in a worker thread."""
         version = self._history_version
         first_row = 0
         if request is not None and request.history_version == version:
@@ -184,7 +193,8 @@ class SnapshotSender:
                 finally:
                     await asyncio.wait([reading])  # a thread cannot be cancelled, and this one has the database open
                     reading.exception()  # marks any exception as retrieved, in case the receiver is gone
-                self._check_still_valid(version)  # first, because rows that were deleted look like corruption
+                # Check this before taking the result, because the reader reports deleted rows as corruption.
+                self._check_still_valid(version)
                 frame = reading.result()
             yield frame
         except StateCorrupt as error:

@@ -7,9 +7,10 @@ The stream is `SNAPSHOT_MAGIC` followed by frames. Each frame has a kind, a leng
     history   an SQLite database with the next rows of the history table; any number of these, in the order of the rows
     end       empty
 
-Only the `tables` frame must be read at one instant. History rows never change and new ones get higher ids, so each
-`history` frame is read in a short transaction of its own, and the WAL is checkpointed as usual however slow the
-receiver is. It is enough that garbage collection deletes no row in the meantime.
+The *history* is the table with one row for each version of a key. Its rows never change, and new rows get higher ids.
+So only the `tables` frame must be read at one instant. Each `history` frame is read in its own short transaction, which
+lets SQLite checkpoint the WAL however slow the receiver is. The frames are consistent as long as garbage collection
+deletes no row during the transfer.
 
 A frame is an SQLite database because `INSERT ... SELECT` then copies its rows at both ends, without Python objects and
 without the GIL.
@@ -69,7 +70,7 @@ class Frame(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """What a receiver needs to know before it accepts the rest."""
+    """The first frame of a snapshot, from which a receiver decides whether to accept the rest."""
 
     applied_end: int
     revision: int
@@ -88,7 +89,7 @@ class Summary(NamedTuple):
 
 
 class SnapshotReader:
-    """Reads a snapshot of `store`, which must have committed everything, and verifies everything that it returns.
+    """Reads and verifies a snapshot of `store`, frame by frame. The store must have no uncommitted changes.
 
     The caller must discard the snapshot if `store.history_version` changes before the end.
 
@@ -150,7 +151,11 @@ def _begin(connect: Callable[[], sqlite3.Connection]) -> sqlite3.Connection:
 def _read_frames(
     source: sqlite3.Connection, connect: Callable[[], sqlite3.Connection], summary: Summary, frame_rows_max: int
 ) -> Iterator[Frame]:
-    """Yield all frames. As a method, this would form a cycle with its reader that keeps the last frame in memory."""
+    """Yield all frames, beginning with the open read transaction `source`.
+
+    This is not a method of `SnapshotReader`, because the generator and the reader would then form a reference cycle,
+    which would keep the last frame in memory.
+    """
     with closing(source):
         summary_json = json.dumps(summary._asdict())
         yield Frame(FrameKind.SUMMARY, summary_json.encode())
@@ -160,28 +165,29 @@ def _read_frames(
         while not verification.step(frame, rows_max=_VERIFIED_ROWS_PER_STEP):
             pass
         row_id_end = read_progress(frame).next_row_id
-        history = _HistoryCheck(frame, row_id_end)
+        history_check = _HistoryCheck(frame, row_id_end)
     yield Frame(FrameKind.TABLES, payload)
 
     start = max(summary.first_row, 1)
     rows_max = frame_rows_max
     while start < row_id_end:
         with closing(_begin(connect)) as connection:
-            payload, start, rows = _copy_history(connection, start, row_id_end, rows_max)
-        rows_max = min(2 * rows + 1, frame_rows_max)
+            payload, start, row_count = _copy_history(connection, start, row_id_end, rows_max)
+        rows_max = min(2 * row_count + 1, frame_rows_max)
         with closing(open_frame(payload)) as frame:
-            history.add(frame)
+            history_check.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
 
     if not summary.first_row:  # otherwise only the receiver has seen all rows
-        history.finish()
+        history_check.finish()
     yield Frame(FrameKind.END)
 
 
 def _copy_tables(source: sqlite3.Connection) -> bytes:
-    """Copy the schema and all rows except the history and this node's unlogged records.
+    """Return the payload of the `tables` frame: the schema and the rows of all tables except the history.
 
-    The newest row of the history is included, to check the counters against.
+    The records that are local to this node (`kvstore.state.unlogged`) are left out. The newest history row is included,
+    so that the stored counters can be checked against it.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
     schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY rowid")
@@ -194,10 +200,14 @@ def _copy_tables(source: sqlite3.Connection) -> bytes:
 
 
 def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: int) -> tuple[bytes, int, int]:
-    """Copy the first rows in [`start`, `end`). Return the frame's payload, the next `start` and the number of rows."""
+    """Copy as many history rows with ids in [`start`, `end`) as fit in one frame.
+
+    Returns:
+        The frame's payload, the `start` of the next frame, and the number of rows copied.
+    """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
     while True:
-        count, last, size_bytes = source.execute(  # `length` does not read a value
+        count, last_id, size_bytes = source.execute(  # `length` does not read a value
             f"SELECT count(*), max(id), total(size) FROM (SELECT id, length(key) + length(record) AS size {rows})",  # noqa: S608
             (start, end, rows_max),
         ).fetchone()
@@ -205,17 +215,18 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
             break
         rows_that_fit = int(0.9 * count * _HISTORY_FRAME_BYTES / size_bytes)
         rows_max = max(rows_that_fit, 1)
-    if not count or last < start:
+    if not count or last_id < start:
         raise StateCorrupt(f"rows {start} to {end - 1} are missing")
 
     (sql,) = source.execute("SELECT sql FROM main.sqlite_master WHERE name = ?", (_HISTORY,)).fetchone()
     _create_in_frame(source, sql)
     source.execute(f"INSERT OR FAIL INTO frame.{_HISTORY} SELECT * {rows}", (start, end, count))
     source.execute("COMMIT")
-    return source.serialize(name="frame"), last + 1, count
+    return source.serialize(name="frame"), last_id + 1, count
 
 
 def _create_in_frame(source: sqlite3.Connection, sql: str) -> None:
+    """Run a `CREATE` statement of the schema in the attached database `frame`."""
     source.execute(re.sub(r"^CREATE (\w+) ", r"CREATE \1 frame.", sql))
 
 
@@ -228,6 +239,7 @@ def open_frame(payload: bytes) -> sqlite3.Connection:
 
 @contextmanager
 def _translated_errors() -> Iterator[None]:
+    """Turn SQLite's errors into the errors of `kvstore.state.errors`."""
     try:
         yield
     except sqlite3.IntegrityError as error:  # the copy of a row violates a constraint that the row once satisfied
@@ -242,21 +254,24 @@ class _HistoryCheck:
     def __init__(self, tables: sqlite3.Connection, row_id_end: int) -> None:
         self._missing_rows = expected_row_count(tables, next_row_id=row_id_end)
         self._leases = {lease for (lease,) in tables.execute("SELECT id FROM leases")}
-        self._rows_without_lease: set[int] = set()  # each names a lease that is gone, so a later row must replace it
+        # The ids of rows whose lease no longer exists. A later row for the same key must replace each of them.
+        self._rows_without_lease: set[int] = set()
 
     def add(self, frame: sqlite3.Connection) -> None:
-        rows = f"FROM {_HISTORY} t"
-        check_rows(frame, rows, {})
-        (count,) = frame.execute(f"SELECT count(*) {rows}").fetchone()
+        """Verify and count the rows of the next history frame."""
+        from_clause = f"FROM {_HISTORY} t"
+        check_rows(frame, from_clause, {})
+        (count,) = frame.execute(f"SELECT count(*) {from_clause}").fetchone()
         self._missing_rows -= count
 
-        leased = frame.execute(f"SELECT id, lease {rows} WHERE lease != 0")
-        self._rows_without_lease.update(row for row, lease in leased if lease not in self._leases)
+        leased_rows = frame.execute(f"SELECT id, lease {from_clause} WHERE lease != 0")
+        self._rows_without_lease.update(row for row, lease in leased_rows if lease not in self._leases)
         if self._rows_without_lease:
-            replaced = frame.execute(f"SELECT previous {rows}")
-            self._rows_without_lease.difference_update(row for (row,) in replaced)
+            replaced_rows = frame.execute(f"SELECT previous {from_clause}")
+            self._rows_without_lease.difference_update(row for (row,) in replaced_rows)
 
     def finish(self) -> None:
+        """Check, after the last frame, that no row is missing and that no current key has a missing lease."""
         if self._missing_rows:
             raise StateCorrupt(f"{self._missing_rows} rows are missing from {_HISTORY}")
         if self._rows_without_lease:
@@ -269,7 +284,8 @@ class FrameDecoder:
     def __init__(self) -> None:
         self.has_ended = False
         self._buffer = bytearray()
-        self._prefix = SNAPSHOT_MAGIC  # what precedes the next frame
+        # The bytes expected before the next frame header. Empty after the first frame.
+        self._prefix = SNAPSHOT_MAGIC
 
     def feed(self, data: bytes) -> Iterator[Frame]:
         """Yield the frames that `data` completes, or raise `InvalidSnapshot`."""
@@ -396,6 +412,7 @@ class SnapshotWriter:
         self.next_row = last + 1
 
     def _finish(self) -> None:
+        """Check that the history is complete and that every key's lease exists, and set `index`."""
         connection = self.connection
         row_id_end = read_progress(connection).next_row_id
         check_row_count(connection, count=self._row_count, last=max(self.next_row - 1, 0), next_row_id=row_id_end)

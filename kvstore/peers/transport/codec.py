@@ -1,6 +1,10 @@
 """Conversion between all messages that servers exchange and their protobuf form.
 
-This module adds the messages of `kvstore.replica` to those of `paxos_codec`.
+`PeerTransport` calls `encode`, and `PeerListener` calls `decode_messages`. The table at the end of this module combines
+the Paxos codecs of `paxos_codec` with codecs for the messages of `kvstore.replica`. Most codecs are derived from a
+dataclass by `fields.by_fields`.
+
+In the hand-written codecs, `out` is the protobuf being filled, and `wire` is a received protobuf.
 """
 
 from dataclasses import replace
@@ -70,7 +74,8 @@ def encode(message: PeerMessage) -> bytes:
     if isinstance(message, Accept) and isinstance(message.value, Payload):
         data = message.value.data
         if len(data) > _LARGE_PAYLOAD_BYTES:
-            # Protobuf merges concatenated messages. Appending the payload copies it once instead of three times.
+            # Encode the message without its payload, and append a second message that holds only the payload. A
+            # protobuf parser merges the two. This copies the payload once instead of three times.
             without_data = encode(replace(message, value=Payload(b"")))
             return without_data + field_prefix(_PAYLOAD_FIELD_NUMBERS, len(data)) + data
     return _TABLE.to_wire(message).SerializeToString()
@@ -81,7 +86,7 @@ def decode_messages(frame: pb.Frame) -> list[PeerMessage]:
     return [_TABLE.from_wire(message) for message in frame.messages[:]]  # a slice iterates faster than the container
 
 
-# Messages whose two forms differ
+# Messages whose dataclass and protobuf have different fields
 
 
 def _encode_renew_leases_reply(out: pb.RenewLeasesReply, message: RenewLeasesReply) -> None:
@@ -98,6 +103,7 @@ def _decode_renew_leases_reply(wire: pb.RenewLeasesReply) -> RenewLeasesReply:
 
 # Membership changes. These are rare, so their fields are copied by name.
 
+# The class of each kind of change, by the name of its field in `pb.ChangeRequest`.
 _CHANGES: Final[dict[str, type[Change]]] = {
     "add": AddMember,
     "join": Join,
@@ -121,13 +127,13 @@ def _decode_change_request(wire: pb.ChangeRequest) -> ChangeRequest:
     name = wire.WhichOneof("change")
     if name is None or not wire.change_id:
         raise MalformedMessage("ChangeRequest without a change or its id")
-    kind = _CHANGES[name]
+    change_class = _CHANGES[name]
     change: Change
-    if kind is Join:
+    if change_class is Join:
         change = join_from_wire(wire.join)
     else:
-        fields = fields_of(getattr(wire, name), kind)
-        change = kind(**fields)
+        fields = fields_of(getattr(wire, name), change_class)
+        change = change_class(**fields)
     return ChangeRequest(wire.change_id, wire.epoch, change, decode_ballot(wire, "ballot"), wire.is_inherited)
 
 

@@ -1,10 +1,12 @@
-"""Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
+"""Opens every outgoing connection to another node, so that all connections get the same certificate checks.
 
 The RPCs `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot` are made with grpcio,
 through the stub that grpcio-tools generates.
 
-grpcio's TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
-relayed over a connection that has already been verified.
+grpcio's TLS cannot check a revocation list or a node id. So this module opens and verifies the connection itself, lets
+grpcio connect to a private Unix socket, and relays the bytes between the two:
+
+    grpcio <-> Unix socket <-> pair of `_Relay` objects <-> TCP or TLS <-> the other node
 """
 
 import asyncio
@@ -38,7 +40,11 @@ logger = logging.getLogger(__name__)
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 _DIAL_TIMEOUT_S: Final = 3.0
-"""Limit on TCP's handshake. Short, because the kernel answers even for a busy node, and TCP's own retries back off."""
+"""The time limit on TCP's handshake.
+
+It can be short because the kernel answers even for a busy node. Waiting longer gains little, as TCP's own retries back
+off.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +73,7 @@ class Connector:
 
     @property
     def _dialing_tls(self) -> TlsCredentials | None:
+        """The credentials for outgoing connections, or None if those connections are plaintext."""
         if self.tls and self.tls.config.dials_plaintext and self.is_for_peer_port:
             return None
         return self.tls
@@ -86,21 +93,23 @@ class Connector:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         tls = self._dialing_tls
-        secured = None if tls is None else TlsTransport(tls)
+        tls_transport = None if tls is None else TlsTransport(tls)
 
-        found = None
+        ip_addresses = None
         try:
             with contextlib.ExitStack() as cleanup:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
-                    found = await self.resolver.resolve(host)
-                    transport = await _dial(found, int(port), secured or protocol)
+                    ip_addresses = await self.resolver.resolve(host)
+                    transport = await _dial(ip_addresses, int(port), tls_transport or protocol)
                     cleanup.callback(transport.abort)
-                    if secured is not None:
-                        await secured.handshake(lambda certificate: self._check(certificate, address), server_name=host)
-                        secured.start(protocol)
+                    if tls_transport is not None:
+                        await tls_transport.handshake(
+                            lambda certificate: self._check(certificate, address), server_name=host
+                        )
+                        tls_transport.start(protocol)
                 cleanup.pop_all()
         except TimeoutError:
-            raise ConnectionError("connecting timed out" if found else f"looking up {host} timed out") from None
+            raise ConnectionError("connecting timed out" if ip_addresses else f"looking up {host} timed out") from None
         except ConnectionRefusedError:
             raise ConnectionRefusedError("connection refused") from None
         except ConnectionError:
@@ -120,8 +129,8 @@ class Connector:
         remote = _Relay()
         with contextlib.closing(remote), contextlib.closing(remote.other):
             await self.connect(address, remote)
-            with _private_socket() as (listening, target):
-                accepting = asyncio.create_task(_accept_own_process(listening, remote.other))
+            with _private_socket() as (server_socket, target):
+                accept_task = asyncio.create_task(_accept_own_process(server_socket, remote.other))
                 try:
                     options = (*GRPC_OPTIONS, ("grpc.default_authority", address))
                     async with grpc.aio.insecure_channel(target, options=options) as channel:
@@ -134,23 +143,23 @@ class Connector:
                     # Close first: a cancelled accept makes uvloop destroy the transport without marking it closing.
                     remote.other.close()
                     remote.close()
-                    accepting.cancel()
-                    await asyncio.gather(accepting, return_exceptions=True)
+                    accept_task.cancel()
+                    await asyncio.gather(accept_task, return_exceptions=True)
 
     async def call_hello(
         self, address: str, request: pb.HelloRequest, *, timeout_s: float = IDLE_TIMEOUT_S
     ) -> pb.HelloReply | None:
-        """Call `Hello`. Return None if connecting and getting a valid reply take longer than `timeout_s`."""
+        """Call `Hello`. Return None if the call fails, or if connecting and calling take longer than `timeout_s`."""
         return await self._call(address, lambda channel: PeerStub(channel).Hello(request), timeout_s)
 
     async def call_join(
         self, address: str, request: pb.JoinRequest, *, timeout_s: float = IDLE_TIMEOUT_S
     ) -> pb.JoinReply | None:
-        """Call `Join`, with the same result for a failure as `call_hello`."""
+        """Call `Join`. Return None if the call fails or times out."""
         return await self._call(address, lambda channel: PeerStub(channel).Join(request), timeout_s)
 
     async def call_member_list(self, address: str) -> rpc.MemberListResponse | None:
-        """Call etcd's `MemberList` on a client port, with the same result for a failure as `call_hello`."""
+        """Call etcd's `MemberList` on a client port. Return None if the call fails or times out."""
 
         def start(channel: grpc.aio.Channel) -> Any:
             serialize = rpc.MemberListRequest.SerializeToString
@@ -163,7 +172,7 @@ class Connector:
     async def _call(
         self, address: str, start: Callable[[grpc.aio.Channel], Awaitable[ReplyT | None]], timeout_s: float
     ) -> ReplyT | None:
-        """Make a unary call on a new connection, and record why it failed."""
+        """Make a unary call on a new connection. If the call fails, record the reason and return None."""
         fields = {"address": address}
         reply = None
         refusal = None
@@ -186,6 +195,7 @@ class Connector:
         return reply
 
     def _record_errors(self, address: str, *, failure: str | None, refusal: str | None) -> None:
+        """Replace the errors recorded for `address`, and log a refusal unless it repeats the previous refusal."""
         self.connection_errors.pop(address, None)
         if failure:
             self.connection_errors[address] = failure
@@ -208,30 +218,34 @@ class Connector:
         return certificate.node_mismatch_reason(node_id=None, addresses=[address])
 
 
-async def _dial(found: list[str], port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
-    """Try a host's IP addresses in turn, each with an equal part of the time, in case one drops packets."""
+async def _dial(ip_addresses: list[str], port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
+    """Try a host's IP addresses in turn. They share the time limit, in case one of them drops packets."""
     loop = asyncio.get_running_loop()
-    *others, last = found
+    *earlier_addresses, last_address = ip_addresses
 
     async def dial(address: str) -> asyncio.Transport:
-        timeout_s = max(_DIAL_TIMEOUT_S / len(found), 1)
+        timeout_s = max(_DIAL_TIMEOUT_S / len(ip_addresses), 1)
         async with asyncio.timeout(timeout_s):
             transport, _ = await loop.create_connection(lambda: protocol, address, port)
             return transport
 
-    for address in others:
+    for address in earlier_addresses:
         with contextlib.suppress(OSError):
             return await dial(address)
-    return await dial(last)
+    return await dial(last_address)
 
 
 class _Relay(asyncio.Protocol):
-    """One of two connections that pass their bytes to each other, with backpressure. Either may connect first."""
+    """One of two connections that pass their bytes to each other, with backpressure.
+
+    `_Relay()` also creates its counterpart, `other`. Either of the two may connect first.
+    """
 
     def __init__(self, other: "_Relay | None" = None) -> None:
         self.other: _Relay = other or _Relay(self)
         self.refusal: str | None = None  # why the server did not accept the connection
         self._transport: asyncio.Transport | None = None
+        # Bytes that were written before this side had connected.
         self._early_output = b""
         self._has_received = False
         self._is_closed = False
@@ -284,7 +298,7 @@ class _Relay(asyncio.Protocol):
 
 @contextlib.contextmanager
 def _private_socket() -> Iterator[tuple[socket.socket, str]]:
-    """Yield a listening Unix socket and its gRPC target. On Linux the socket is abstract, so needs no file."""
+    """Yield a listening Unix socket and its gRPC target. On Linux the socket is abstract: it has no file."""
     with contextlib.ExitStack() as cleanup:
         listening = cleanup.enter_context(socket.socket(socket.AF_UNIX))
         if sys.platform == "linux":

@@ -1,7 +1,11 @@
-"""Conversion between a dataclass and its protobuf, field by field.
+"""Conversion between a dataclass and its protobuf, field by field. `codec` and `paxos_codec` are built on it.
 
-The two have the same field names, so a table of field types converts most messages. Decoding checks required fields
-and number ranges. Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
+A dataclass and its protobuf have the same field names, so `by_fields` can derive a codec from the type hints. For
+example, `by_fields(Accept, slot=VALUE_SLOT)` converts `slot` with `VALUE_SLOT`, and every other field with the
+converter that `_FIELD_TYPES` lists for its type. Messages are typed as `Any` because their fields are accessed by name.
+
+Decoding checks required fields and number ranges. Encoding fills protobufs in place, because protobuf constructors copy
+submessages and an Accept can be large.
 
 Throughout, `out` is the protobuf being filled, `wire` is a received protobuf, and `name` is the name of a field.
 """
@@ -32,16 +36,16 @@ class Field(NamedTuple):
     decode: Callable[[Any, str], Any]
 
 
-def by_fields(kind: type, *, check: Callable[[Any], None] | None = None, **special: Field) -> Codec:
+def by_fields(message_class: type, *, check: Callable[[Any], None] | None = None, **special: Field) -> Codec:
     """Build the codec of a dataclass from the types of its fields.
 
     Args:
         check: Raises `MalformedMessage` if a decoded message breaks a rule that involves several fields.
         **special: Converters by field name, for fields that cannot be converted by their type alone.
     """
-    table = {name: special.get(name) or _FIELD_TYPES[hint] for name, hint in get_type_hints(kind).items()}
-    encoders = [(name, field.encode) for name, field in table.items()]
-    decoders = [(name, field.decode) for name, field in table.items()]
+    converters = {name: special.get(name) or _FIELD_TYPES[hint] for name, hint in get_type_hints(message_class).items()}
+    encoders = [(name, field.encode) for name, field in converters.items()]
+    decoders = [(name, field.decode) for name, field in converters.items()]
 
     def encode_fields(out: Any, message: Any) -> None:
         out.SetInParent()  # a message without fields would otherwise be absent
@@ -50,7 +54,7 @@ def by_fields(kind: type, *, check: Callable[[Any], None] | None = None, **speci
 
     def decode_fields(wire: Any) -> Any:
         values = [decode(wire, name) for name, decode in decoders]
-        message = kind(*values)
+        message = message_class(*values)
         if check is not None:
             check(message)
         return message
@@ -59,7 +63,7 @@ def by_fields(kind: type, *, check: Callable[[Any], None] | None = None, **speci
 
 
 def repeated(codec: Codec) -> Field:
-    """Return the field for a tuple of the messages that `codec` converts."""
+    """Return a converter for a repeated field, whose items `codec` converts. It decodes to a tuple."""
 
     def encode_items(out: Any, name: str, items: tuple[Any, ...]) -> None:
         for item in items:
@@ -72,6 +76,8 @@ def repeated(codec: Codec) -> Field:
 
 
 def _optional(field: Field) -> Field:
+    """Extend a converter so that None corresponds to an unset protobuf field."""
+
     def encode_if_set(out: Any, name: str, value: Any) -> None:
         if value is not None:
             field.encode(out, name, value)
@@ -90,18 +96,19 @@ def _decode_integers(wire: Any, name: str) -> tuple[int, ...]:
     return tuple(getattr(wire, name))
 
 
-def fields_of(source: Any, kind: Any = None) -> dict[str, Any]:
-    """Read each field of the dataclass `kind` from `source`. By default, `kind` is the class of `source`."""
-    return {field.name: getattr(source, field.name) for field in fields(kind or source)}
+def fields_of(source: Any, dataclass_type: Any = None) -> dict[str, Any]:
+    """Read each field of `dataclass_type` from `source`. The default type is the class of `source`."""
+    return {field.name: getattr(source, field.name) for field in fields(dataclass_type or source)}
 
 
 class MessageTable:
     """Converts messages to and from `pb.PeerMessage`, which has one field for each message type in `codecs`."""
 
     def __init__(self, codecs: Mapping[type, Codec]) -> None:
-        members = pb.PeerMessage.DESCRIPTOR.fields
-        names = {member.message_type.name: member.name for member in members if member.message_type}
-        self._by_type = {kind: (names[kind.__name__], codec) for kind, codec in codecs.items()}
+        wire_fields = pb.PeerMessage.DESCRIPTOR.fields
+        # A dataclass is matched with the field whose protobuf message type has the same name.
+        field_names = {field.message_type.name: field.name for field in wire_fields if field.message_type}
+        self._by_type = {kind: (field_names[kind.__name__], codec) for kind, codec in codecs.items()}
         self._by_name = dict(self._by_type.values())
 
     def to_wire(self, message: object) -> pb.PeerMessage:
@@ -123,7 +130,7 @@ class MessageTable:
 
 
 def encode_ballot(out: Any, name: str, ballot: Ballot) -> None:
-    """Set the field `name` of `out`."""
+    """Store `ballot` in the field `name` of `out`."""
     field = getattr(out, name)
     field.round, field.acceptor_id = ballot
 
@@ -238,9 +245,11 @@ def configuration_from_wire(wire: pb.Configuration) -> ClusterConfiguration:
     )
 
 
+# Converters that a codec must ask for, because the type of a field does not imply them.
 BALLOT_OR_ZERO: Final = Field(encode_ballot, _decode_ballot_or_zero)
 VALUE_SLOT: Final = Field(setattr, _decode_value_slot)
 _SLOT: Final = Field(setattr, _decode_slot)
+# The default converter for each type hint.
 _FIELD_TYPES: Final[dict[object, Field]] = {
     **dict.fromkeys((bool, int, bytes, str), Field(setattr, getattr)),
     float: Field(setattr, _decode_seconds),

@@ -1,12 +1,14 @@
 """The handshake that opens every peer stream, and its verification. Free of I/O, so that the simulator runs it too.
 
+The *dialer* opens the connection and sends a `Handshake`. The *listener* checks it with `verify_handshake`.
+
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. A
 wiped node has a new storage id. A restored node shows a lower log sequence: each node reports that number periodically,
 and its peers persist the highest value. Peers also reject a node whose incarnation has gone down.
 
-The listener compares its newest decided configuration with the dialer's. The one with the higher epoch says who is a
-member. A lagging node thus admits a leader that it has never heard of, and a removed node learns of its removal when it
-dials.
+The listener compares its newest decided configuration with the dialer's, and takes the members from the configuration
+with the higher epoch. A lagging node thus admits a leader that it has never heard of, and a removed node learns of its
+removal when it dials.
 """
 
 import enum
@@ -44,12 +46,12 @@ class Handshake:
 
     Attributes:
         configuration: The newest decided configuration that the dialer knows.
-        log_sequence: Sequence number of its last durable log record.
-        address: Its advertised peer address.
-        start_id: Random for each of its starts, or 0 if unknown.
-        time_ms: Unix time on its clock, or 0 if unknown.
-        version: Highest cluster version that it supports. As in etcd, that version gates features during an upgrade.
-        release: The release of its software, only to show to operators.
+        log_sequence: The sequence number of the dialer's last durable log record.
+        address: The dialer's advertised peer address.
+        start_id: A random number that identifies this start of the dialer, or 0 if unknown.
+        time_ms: Unix time on the dialer's clock, or 0 if unknown.
+        version: The highest cluster version that the dialer supports.
+        release: The release of the dialer's software. It is only shown to operators.
     """
 
     cluster_id: bytes
@@ -72,8 +74,8 @@ class Handshake:
 class HandshakeContext:
     """The listening node's view of the cluster.
 
-    The `_seen` fields are the highest values that the dialer has reported before, or 0. `diverged_slot` is the
-    result of comparing the two nodes' timelines.
+    The `_seen` fields are the highest values that the dialer has reported before, or 0. `diverged_slot` is a slot at or
+    before which the two nodes' timelines differ, or None if no difference was found.
     """
 
     acceptor_id: AcceptorId
@@ -90,9 +92,11 @@ class HandshakeContext:
 class HandshakeRejection:
     """Why a handshake was rejected.
 
-    Each optional field holds the listener's own value, and is set only if the corresponding check failed. For
-    `configuration`, those are the checks of version, membership and destination. `timeline` accompanies the `_seen`
-    fields, because the dialer may have left that timeline since it sent its handshake.
+    Each optional field holds the listener's own value, and is set only if the corresponding check failed.
+    `configuration` is set if the check of the version, the membership or the destination failed.
+
+    `timeline` is sent along with the `_seen` fields. They are meaningful only if the dialer shares that timeline, and
+    the dialer may have diverged since it sent its handshake.
     """
 
     reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
@@ -112,7 +116,7 @@ class Handshaker(Protocol):
 
     @property
     def last_run(self) -> Run | None:
-        """The newest run of this node's timeline."""
+        """The newest run (a stretch of consecutive slots) in this node's timeline, or None if there is none."""
 
     def create(self, to: AcceptorId, channel: Channel) -> Handshake:
         """Return this node's handshake for the peer `to`."""
@@ -140,7 +144,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
             cluster_id=context.cluster_id,
         )
 
-    # This comes first: the membership and the log sequences of another timeline mean nothing in this one.
+    # Check divergence early: a diverged peer's configuration and log sequence cannot be compared with this node's.
     if context.diverged_slot is not None:
         return HandshakeRejection(
             f"node {peer} and node {node_id_of(context.acceptor_id)} have different histories: they applied different "
@@ -179,6 +183,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
 
 
 def _check_member(handshake: Handshake, configuration: ClusterConfiguration) -> str | None:
+    """Return why the dialer, with its data directory, is not a member of `configuration`, or None if it is."""
     peer = node_id_of(handshake.acceptor_id)
     storage_id = configuration.storage_ids.get(handshake.acceptor_id)
     if storage_id is None:
@@ -194,6 +199,7 @@ def _check_member(handshake: Handshake, configuration: ClusterConfiguration) -> 
 
 
 def _check_destination(handshake: Handshake, acceptor_id: AcceptorId) -> str | None:
+    """Return an error message if the dialer meant to reach another node, or has the listener's own id."""
     peer = node_id_of(handshake.acceptor_id)
     dialed = node_id_of(handshake.to_acceptor_id)
     reached = node_id_of(acceptor_id)

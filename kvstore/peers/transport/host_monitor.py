@@ -1,10 +1,12 @@
 """Detection of a leader whose host has vanished, having lost its power or its network. Free of I/O.
 
-Such a host closes no connections, and its missing heartbeats look like those of a busy process, which deserves the
-whole election timeout. But a busy process's kernel still acknowledges TCP segments. So once a heartbeat is overdue, a
-follower sends *probes*, which are empty frames, and watches its own kernel's counters for any segment in return.
+A vanished host closes no connections. Judged by its missing heartbeats alone, it looks like a busy leader, which should
+be given the whole election timeout. But a busy leader's kernel still acknowledges TCP segments. So once a heartbeat is
+overdue, a follower sends *probes*, which are empty messages, and watches its own kernel's counters for any segment in
+return.
 
-The verdict only starts a pre-vote early, as a closed connection does. It deposes nobody unless a quorum shares it.
+If the probes go unanswered, the follower starts a pre-vote early, as it does when the connection closes. A false alarm
+cannot depose the leader unless a quorum has lost the leader too.
 """
 
 import socket
@@ -17,10 +19,11 @@ from kvstore.paxos.types import AcceptorId
 
 # With 2 % packet loss in each direction, a live host misses this many probes once in ten million times.
 _UNANSWERED_PROBES: Final = 5
-# The probes together must outlast a delayed acknowledgement (40 ms on Linux), but leave before the first retransmission
-# timeout (200 ms). After that, TCP sends one segment at a time, at doubling intervals.
+# The probes must span more time than a delayed acknowledgement takes (40 ms on Linux). They must also all be sent
+# before the first retransmission timeout (200 ms), after which TCP sends one segment at a time, at doubling intervals.
 _POLL_INTERVAL_S: Final = 0.025
-_PATIENCE_DIVISOR: Final = 10  # a heartbeat must be overdue by this fraction of the election timeout
+# A heartbeat must be overdue by at least the election timeout divided by this number.
+_PATIENCE_DIVISOR: Final = 10
 _TCP_INFO: Final = struct.Struct("68xII60xII")  # Linux's tcpi_rtt, tcpi_rttvar, tcpi_segs_out and tcpi_segs_in
 
 
@@ -39,7 +42,7 @@ class Traffic(NamedTuple):
 
 
 def read_traffic(sock: socket.socket) -> Traffic | None:
-    """Return the kernel's view of a TCP connection, or None if the socket is closed or the system does not tell."""
+    """Return the kernel's counters for a TCP connection, or None if the socket is closed or they are unavailable."""
     if sys.platform != "linux":
         return None
     try:
@@ -65,7 +68,7 @@ class HostMonitor:
         election_timeout_s: The configured election timeout. A longer one makes the monitor more patient.
         traffic: Returns the state of the consensus connection to a peer, or None if it is unknown.
         send_probe: Writes a few bytes to that connection.
-        on_vanished: Called once for each silence that the probes do not end.
+        on_vanished: Called with the leader when the probes go unanswered, once for each period of silence.
     """
 
     def __init__(
@@ -85,6 +88,7 @@ class HostMonitor:
         self._on_vanished = on_vanished
         self._last_heard: tuple[AcceptorId, int] | None = None  # the leader, and its `Traffic.received`
         self._sent: int | None = None  # `Traffic.sent` before the latest probe of this silence
+        # These three describe the current period of silence, and are reset when anything arrives from the leader.
         self._silent_polls = 0
         self._unanswered = 0
         self._has_reported = False

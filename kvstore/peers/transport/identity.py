@@ -4,10 +4,10 @@ A certificate from `kv-admin certs` names its node id. Any other certificate mus
 address. That address comes from this node's own member list or flags, never from the message being checked.
 
 A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers.
-Proof is a node id in the certificate, or a name that `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists.
-Only with such proof may a caller claim an id that is not in the member list, or replace a member from another host.
-Otherwise an administrator must add the member first. A node that has missed the addition refuses the new member until
-the updated list arrives from another member.
+A certificate *proves* that its holder is a node if it contains a node id, or a name that `--peer-cert-allowed-cn` or
+`--peer-cert-allowed-hostname` lists. Only with such proof may a caller claim an id that is not in the member list, or
+replace a member from another host. Otherwise an administrator must add the member first. A node that has missed the
+addition refuses the new member until the updated list arrives from another member.
 
 Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
 
@@ -52,7 +52,7 @@ class PeerCertificateChecker:
         self._configuration: ClusterConfiguration | None = None
 
     def set_members(self, configuration: ClusterConfiguration) -> None:
-        """Adopt a newer member list."""
+        """Adopt a newer member list, and drop the overrides of the members that have moved or been removed."""
         listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
         if self._configuration is not None:
             moved_or_removed = self._listed_addresses.items() - listed.items()
@@ -62,20 +62,25 @@ class PeerCertificateChecker:
         self._listed_addresses = listed
 
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
-        """Check that `certificate` belongs to the node `node_id`."""
-        known = [addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses]
+        """Check that `certificate` belongs to the node `node_id`.
+
+        `claimed_address` comes from the caller, and is used only if this node knows no address for `node_id`.
+        """
+        known_addresses = [
+            addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses
+        ]
         if certificate.is_server_certificate and not self._proves_holder_is_node(certificate):
             if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
-            if not known:
+            if not known_addresses:
                 return (
                     f"{certificate} is valid only for known members, and node {node_id} is not one; if the node that "
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
 
-        problem = certificate.node_mismatch_reason(node_id, known or [claimed_address])
+        problem = certificate.node_mismatch_reason(node_id, known_addresses or [claimed_address])
         is_identified_by_host = certificate.is_server_certificate and not certificate.node_ids
-        if problem and known and is_identified_by_host:
+        if problem and known_addresses and is_identified_by_host:
             return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
         return problem
 

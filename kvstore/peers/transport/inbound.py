@@ -1,7 +1,11 @@
 """The server side of a peer connection, which dispatches HTTP/2 events to per-call handlers.
 
-Handlers run directly in the socket callback, without a task or thread, because any delay here is added to both the
-request and the reply of every Paxos round. The *handshake* is a call's first request message.
+`PeerListener` creates an `InboundConnection` for each socket and supplies the handlers. They run directly in the socket
+callback, without a task or thread, because any delay here is added to both the request and the reply of every Paxos
+round.
+
+The *handshake* is a call's first request message. Once `PeerListener` has accepted it, the connection's account is
+*exempt* from the limits that apply to unknown callers.
 """
 
 import asyncio
@@ -103,9 +107,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._local_client_port = local_client_port
         self._handshake_timeout_s = handshake_timeout_s
         self._handlers: dict[int, CallHandler] = {}
+        # Set by `acknowledge_on`. Until then `_next_ack_at` is infinite, so nothing is acknowledged.
         self._ack_stream_id = 0
         self._heard_from: Callable[[], None] = lambda: None
         self._next_ack_at = inf
+        # The newest stream at the last run of `_check_idle`.
         self._last_checked_stream_id = 0
         self._calls_without_message: set[int] = set()  # as of the last idle check
 
@@ -133,6 +139,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         """Identify this port as a peer port, and start the idle timer."""
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
         is_local = host == "::1" or host.removeprefix("::ffff:").startswith("127.")
+        # Tell a local caller the client port, in case it is a client that has dialed the wrong port.
         value = encode_client_port(self._local_client_port, caller_port=port) if is_local else 0
         self._connection.send_setting(PEER_PORT_SETTING, value)
 
@@ -146,8 +153,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
             warn_if_tls_on_plaintext_port(data, self._transport)
 
         now = self._loop.time()
-        acknowledges = now >= self._next_ack_at and self._ack_stream_id in self._handlers
-        if acknowledges:
+        is_ack_due = now >= self._next_ack_at and self._ack_stream_id in self._handlers
+        if is_ack_due:
             self._next_ack_at = now + ACK_INTERVAL_S
             self._calls.send(self._ack_stream_id, b"")
 
@@ -172,7 +179,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
                 case _:
                     assert_never(event)
 
-        if acknowledges and self._calls.has_incomplete_message(self._ack_stream_id):
+        if is_ack_due and self._calls.has_incomplete_message(self._ack_stream_id):
             self._heard_from()
         if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
             self.flush_soon()
@@ -198,6 +205,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
             self._streams[stream_id] = reply
 
     def _deliver(self, stream_id: int, message: bytes) -> None:
+        """Pass a request message to its call's handler, and end the call if the message is rejected."""
         handler = self._handlers.get(stream_id)
         if handler is None:
             return
@@ -223,7 +231,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
             handler.on_end()
 
     def _check_idle(self) -> None:
-        """Close the connection if unused since the last check, and end calls that have still sent no message."""
+        """Close the connection if it was unused since the last check, and end calls whose first message is overdue."""
         has_new_calls = self._calls.last_stream_id != self._last_checked_stream_id
         if not self._calls.streams and not has_new_calls:
             self.close()

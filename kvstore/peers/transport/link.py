@@ -88,16 +88,16 @@ class OutboundQueue:
 
     def take(self, *, bytes_max: int) -> list[bytes]:
         """Dequeue the oldest messages up to `bytes_max` in total. The first may exceed that limit."""
-        taken: list[bytes] = []
-        size = 0
+        messages: list[bytes] = []
+        size_bytes = 0
         while self._encoded:
             next_size = len(self._encoded[0])
-            if taken and size + next_size > bytes_max:
+            if messages and size_bytes + next_size > bytes_max:
                 break
-            taken.append(self._encoded.popleft())
-            size += next_size
-        self.size_bytes -= size
-        return taken
+            messages.append(self._encoded.popleft())
+            size_bytes += next_size
+        self.size_bytes -= size_bytes
+        return messages
 
     def _is_full_for(self, encoded: bytes) -> bool:
         if not self._encoded:
@@ -161,6 +161,7 @@ class _LinkCall(asyncio.Protocol):
         self._write()
 
     def end(self, reason: str) -> None:
+        """Abort the connection, and complete `reply` and `ended` if they are still pending."""
         if not self.reply.done():
             self.reply.set_result(None)
         if not self.ended.done():
@@ -200,6 +201,7 @@ class _LinkCall(asyncio.Protocol):
         self.end(str(error or "the peer closed the connection"))
 
     def _write(self) -> None:
+        """Write the call's pending HTTP/2 output to the socket."""
         output = self._call.take_output()
         if output and self._transport is not None and not self._transport.is_closing():
             self._transport.write(output)
@@ -211,6 +213,7 @@ class _Stream:
 
     call: _LinkCall
     handshake: Handshake
+    # When `handshake` was built, in monotonic seconds. -inf makes a refresh due with the next frame.
     refreshed_at: float
 
 
@@ -256,9 +259,11 @@ class PeerLink:
 
         self._stream: _Stream | None = None
         self._watchdog = Watchdog(connector, address, send_keepalive=self.send_keepalive)
+        # Set by `redial_now` to cut a backoff short.
         self._redial = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
+        # Remembered so that a rejection or failure that repeats is reported only once.
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: dict[str, str] = {}  # by address
         self.bytes_sent = 0
@@ -276,7 +281,7 @@ class PeerLink:
         self._task = spawn(self._run(), name=f"{self.channel.value} link to {node_id_of(self.peer)}")
 
     def send(self, encoded: Sequence[bytes]) -> None:
-        """Write encoded messages to the socket, or else queue them. Never blocks, but may drop messages."""
+        """Write encoded messages to the socket, or queue them if it is not ready. Never blocks, but may drop them."""
         stream = self._stream
         fits_frame = sum(map(len, encoded)) <= _FRAME_BATCH_BYTES
         may_skip_queue = fits_frame and not self.queue.size_bytes
@@ -359,6 +364,7 @@ class PeerLink:
                 # Two nodes that accept and then drop each other's streams must not redial in a tight loop.
                 await asyncio.sleep(wait_s)
             else:
+                # Wait for the backoff, unless `redial_now` ends the wait early.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait_s):
                         await self._redial.wait()
@@ -372,7 +378,7 @@ class PeerLink:
         self._last_failure[self.address] = reason
 
     async def _run_connection(self) -> str:
-        """Run one connection, and return why it ended."""
+        """Dial the next address and use the connection until it ends. Return why it ended."""
         self.address = self._addresses[0]
         self._addresses.rotate(-1)
         self._watchdog.address = self.address
@@ -402,38 +408,40 @@ class PeerLink:
         handshake = self._make_handshake()
         if call.is_writable:
             call.send(encode_frame((), handshake=handshake_to_wire(handshake)))
-        raw = await call.reply  # the watchdog limits this wait
-        if raw is None:
+        raw_reply = await call.reply  # the watchdog limits this wait
+        if raw_reply is None:
             reason = await call.ended
             return f"closed without a handshake reply: {reason}"
 
         try:
-            reply = pb.HandshakeReply.FromString(raw)
+            reply = pb.HandshakeReply.FromString(raw_reply)
             rejection = None if reply.accepted else rejection_from_wire(reply)
         except (DecodeError, MalformedMessage):
-            return f"malformed handshake reply of {len(raw)} bytes; check --peers"
+            return f"malformed handshake reply of {len(raw_reply)} bytes; check --peers"
         if rejection is not None:
             return self._handle_rejection(rejection)
 
         if reply.acceptor_id != self.peer:
-            expected = node_id_of(self.peer)
-            found = node_id_of(AcceptorId(reply.acceptor_id))
+            expected_id = node_id_of(self.peer)
+            actual_id = node_id_of(AcceptorId(reply.acceptor_id))
             return self._handle_rejection(
-                HandshakeRejection(f"{self.address} should be node {expected}, but is node {found}")
+                HandshakeRejection(f"{self.address} should be node {expected_id}, but is node {actual_id}")
             )
-        # An older build accepts a newer one, and would apply its commands without the fields that it does not know.
-        if too_old := check_version(handshake.configuration, node_id_of(self.peer), reply.protocol_version):
-            return self._handle_rejection(HandshakeRejection(too_old))
+        # The dialer checks the version too. An older peer accepts this node's handshake, but would then apply commands
+        # without the fields that it does not know.
+        if version_error := check_version(handshake.configuration, node_id_of(self.peer), reply.protocol_version):
+            return self._handle_rejection(HandshakeRejection(version_error))
         return await self._serve(call, handshake)
 
     def _handle_rejection(self, rejection: HandshakeRejection) -> str:
+        """Report a rejection unless it repeats the previous one, and return the reason why the stream ends."""
         if rejection != self._last_rejection:
             self._last_rejection = rejection
             self._on_rejected(self.peer, rejection)
         return f"rejected: {rejection.reason}"
 
     async def _serve(self, call: _LinkCall, handshake: Handshake) -> str:
-        """Send until the stream ends, or until the link is closing and its queue is empty."""
+        """Keep the link up until the stream ends, or the link is closing and has sent its queue. Return the reason."""
         self._last_rejection = None
         self._last_failure.clear()
         if self._addresses[-1] == self.address:

@@ -19,7 +19,7 @@ BULK_MESSAGES: Final = (Forward, ForwardRejected, CatchUp, Decided, SnapshotOffe
 
 
 class Direction(enum.Enum):
-    """Which way messages flow on a connection, seen from this node. The sender is the one that dials."""
+    """The direction of a connection's messages, seen from this node. The sending node dials the connection."""
 
     INBOUND = "inbound"
     OUTBOUND = "outbound"
@@ -45,6 +45,7 @@ class LinkState(Generic[PeerId]):
     def __init__(self, *, on_up: Callable[[PeerId], None], on_lost: Callable[[PeerId], None]) -> None:
         self._on_up = on_up
         self._on_lost = on_lost
+        # For each peer, the required connections that are not open. At first, all are missing.
         self._missing: defaultdict[PeerId, set[tuple[Direction, Channel]]] = defaultdict(lambda: set(_REQUIRED))
 
     def is_usable(self, peer: PeerId) -> bool:

@@ -5,9 +5,9 @@
 
 Each peer opens one `Link` stream per *channel*: one for consensus messages and one for bulk data.
 
-A `Link` stream delivers messages only after its handshake is accepted. The stream then replaces the peer's previous one
-on the same channel and all those of older incarnations, so messages from before a restart never follow newer ones.
-Invalid input ends only the call that sent it.
+A `Link` stream delivers messages only after its handshake is accepted. The stream then replaces the peer's previous
+stream on the same channel, and every stream from an older incarnation of the peer. Messages from before a restart
+therefore never follow newer messages. Invalid input ends only the call that sent it.
 
 A peer periodically *refreshes* (resends) its handshake to report its log sequence.
 """
@@ -60,7 +60,7 @@ _STILL_STARTING: Final = "the node is still starting"
 
 
 class PeerListener:
-    """Accepts connections from peers. The callbacks run on the event loop and must not raise.
+    """Accepts connections from peers for `PeerTransport`. The callbacks run on the event loop and must not raise.
 
     Args:
         certificate_checker: With `tls`, checks that a caller's certificate belongs to the node that the caller claims
@@ -113,10 +113,12 @@ class PeerListener:
         self._heard_from = heard_from
         self._on_lost = on_lost
 
+        # The stages of the listener's life, set by `mark_members_known`, `mark_bootstrapped` and `close`.
         self._knows_members = False
         self._accepts_cluster_calls = False
         self._closing = False
         self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
+        # The accepted `Link` streams.
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
         self._open_snapshot = open_snapshot
         self._call_tasks: set[asyncio.Task[None]] = set()
@@ -143,7 +145,11 @@ class PeerListener:
         return ports[0] if ports else 0
 
     def mark_members_known(self) -> None:
-        """Start recording in `early_callers` the members that connect. They are refused until `mark_bootstrapped`."""
+        """Note that the member list is known, so that callers can be verified.
+
+        Until `mark_bootstrapped`, a member that opens a link is still refused, but its address is now recorded in
+        `early_callers`.
+        """
         self._knows_members = True
 
     def mark_bootstrapped(self) -> None:
@@ -184,6 +190,7 @@ class PeerListener:
         return connection
 
     def _open_call(self, path: str, reply: ReplyStream) -> CallHandler | None:
+        """Return a handler for the gRPC method `path`, or None if the peer port has no such method."""
         match path:
             case wire.LINK_METHOD:
                 return _LinkHandler(reply, self._on_frame, self._unregister)
@@ -214,10 +221,12 @@ class PeerListener:
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
+        # Lift the limits that apply to unknown callers.
         reply.connection.account.exempt()
         await send_snapshot(self._open_snapshot, request, reply, peer=node_id_of(handshake.acceptor_id))
 
     def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
+        """Return the rejection of a handshake, or None. A node that is starting or stopping rejects all handshakes."""
         if self._closing:
             return HandshakeRejection(_SHUTTING_DOWN)
         if not self._accepts_cluster_calls:
@@ -237,6 +246,7 @@ class PeerListener:
         return rejection
 
     def _on_frame(self, stream: "_LinkHandler", data: bytes) -> None:
+        """Handle one gRPC message of a `Link` stream, which holds a handshake, peer messages, or both."""
         frame = parse_frame(data)
         if stream.handshake is None:
             self._on_first_frame(stream, frame)
@@ -289,6 +299,7 @@ class PeerListener:
         self._on_handshake(handshake)
 
     def _note_early_caller(self, handshake: Handshake, certificate: Certificate | None) -> None:
+        """Record the address of a verified member that has dialed while this node is still starting."""
         if not self._knows_members:
             return
         rejection = self._verify_member(handshake, certificate)
@@ -299,16 +310,17 @@ class PeerListener:
         """Record an accepted stream, and end the peer's streams that it replaces."""
         stream.handshake = handshake
         for channel in Channel:
-            other = self._streams.get((handshake.acceptor_id, channel))
-            if other is None:
+            old_stream = self._streams.get((handshake.acceptor_id, channel))
+            if old_stream is None:
                 continue
-            assert other.handshake is not None
-            if channel is handshake.channel or other.handshake.incarnation < handshake.incarnation:
+            assert old_stream.handshake is not None
+            if channel is handshake.channel or old_stream.handshake.incarnation < handshake.incarnation:
                 del self._streams[handshake.acceptor_id, channel]
-                other.reply.end(Code.ABORTED, f"replaced by a newer stream of incarnation {handshake.incarnation}")
+                old_stream.reply.end(Code.ABORTED, f"replaced by a newer stream of incarnation {handshake.incarnation}")
         self._streams[handshake.acceptor_id, handshake.channel] = stream
 
     def _unregister(self, stream: "_LinkHandler", handshake: Handshake) -> None:
+        """Forget a stream that has ended. If it was the peer's current consensus stream, report the loss."""
         key = (handshake.acceptor_id, handshake.channel)
         if self._streams.get(key) is not stream:
             return  # replaced, so the peer is still connected
@@ -318,8 +330,8 @@ class PeerListener:
 
 
 def _log_rejection(rejection: HandshakeRejection, connection: InboundConnection, channel: Channel) -> None:
-    # A lower incarnation or log sequence may be a late handshake from a process that has ended, so it needs no warning.
-    # A live process whose log was rolled back warns of that itself.
+    # A lower incarnation or log sequence may come from a delayed handshake of a process that has ended, so it needs no
+    # warning here. If the peer is alive and its log was rolled back, the peer logs a warning itself.
     may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
     level = logging.DEBUG if may_be_late else logging.WARNING
     fields = {"address": str(connection), "channel": channel.value, "reason": rejection.reason}
@@ -348,10 +360,13 @@ def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
 
 @dataclass(slots=True, eq=False)
 class _LinkHandler:
+    """Serves one `Link` call, by passing its frames to the `PeerListener`."""
+
     reply: ReplyStream
     on_frame: Callable[["_LinkHandler", bytes], None]
     unregister: Callable[["_LinkHandler", Handshake], None]
-    handshake: Handshake | None = None  # the latest accepted one
+    # The latest accepted handshake, or None before the first.
+    handshake: Handshake | None = None
 
     def on_message(self, message: bytes) -> None:
         try:

@@ -49,32 +49,35 @@ def _check_accepted(message: Accepted) -> None:
 
 
 def _check_promise(message: Promise) -> None:
+    """Check that the entries ascend and lie within the *page*, the range of slots that this message covers."""
     start = message.page_start
     end = message.next_page_start
     if end is not None and end <= start:
         raise MalformedMessage(f"Promise page from slot {start} has next_page_start {end}")
-    expected = int(start)
+    lowest_allowed_slot = int(start)
     for entry in message.accepted:
         is_past_page = end is not None and entry.slot >= end
-        if entry.slot < expected or is_past_page:
+        if entry.slot < lowest_allowed_slot or is_past_page:
             raise MalformedMessage(f"slot {entry.slot} is out of order in the page [{start}, {end})")
-        expected = entry.slot + 1
+        lowest_allowed_slot = entry.slot + 1
 
 
 def _check_decided(message: Decided) -> None:
+    """Check that the entries are for consecutive slots below `decided_end`."""
     if not message.entries:
         return
     for previous, entry in itertools.pairwise(message.entries):
         if entry.slot != previous.slot + 1:
             raise MalformedMessage(f"gap between decided slots {previous.slot} and {entry.slot}")
-    last = message.entries[-1].slot
-    if last >= message.decided_end:
-        raise MalformedMessage(f"decided slot {last} is not below decided_end {message.decided_end}")
+    last_slot = message.entries[-1].slot
+    if last_slot >= message.decided_end:
+        raise MalformedMessage(f"decided slot {last_slot} is not below decided_end {message.decided_end}")
 
 
 _ACCEPTED_ENTRIES: Final = repeated(by_fields(AcceptedEntry, slot=VALUE_SLOT))
 _DECIDED_ENTRIES: Final = repeated(by_fields(DecidedEntry, slot=VALUE_SLOT))
 
+# The codec of each message. A keyword other than `check` names a field that needs a special converter.
 CODECS: Final[dict[type, Codec]] = {
     PreVote: by_fields(PreVote),
     PreVoteReply: by_fields(PreVoteReply, promised=BALLOT_OR_ZERO),

@@ -1,6 +1,8 @@
-"""Snapshot transfer between nodes. `kvstore.peers.snapshot` produces and verifies the bytes.
+"""Both ends of the `Snapshot` call, which streams a snapshot from one node to another in chunks.
 
-A transfer has its own connection, so that heartbeats and writes do not queue behind it.
+`PeerListener` serves the call with `send_snapshot`, and `PeerTransport` makes it with `fetch_snapshot`.
+`kvstore.peers.snapshot` produces and verifies the bytes. A transfer has its own connection, so that heartbeats and
+writes do not queue behind it.
 """
 
 import asyncio
@@ -25,7 +27,7 @@ from kvstore.peers.transport.wire import EOF, KEEPALIVE_S
 logger = logging.getLogger(__name__)
 
 _FIRST_CHUNK_BYTES: Final = 4 << 10
-"""Chunks start small and double, so that the receiver can estimate from each how long the next will take."""
+"""Chunks start at this size and double, so that the time of one chunk lets the receiver predict the next."""
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
 _CHUNK_TIMEOUT_S: Final = 60.0
 
@@ -70,6 +72,7 @@ async def send_snapshot(
 
 
 async def _send_keepalives(reply: ReplyStream) -> None:
+    """Send empty chunks until cancelled, so that the receiver's watchdog sees that the connection works."""
     while True:
         await asyncio.sleep(KEEPALIVE_S)
         reply.send_nowait(b"")
@@ -99,15 +102,16 @@ async def fetch_snapshot(
 
 
 async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> None:
+    """Pass each chunk to `on_chunk` until the stream ends. The slower the chunks, the longer the watchdog waits."""
     loop = asyncio.get_running_loop()
-    chunk_s = 0.0  # a decaying maximum of the time between chunks
+    chunk_interval_s = 0.0  # a decaying maximum of the time between chunks
     while True:
         started_at = loop.time()
         try:
             async with asyncio.timeout(_CHUNK_TIMEOUT_S):
                 chunk = await call.read()
                 while chunk == pb.SnapshotChunk():  # a keepalive
-                    watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
+                    watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_interval_s)
                     chunk = await call.read()
         except TimeoutError as error:
             raise SnapshotTransferError(f"no chunk received for {_CHUNK_TIMEOUT_S:g} s") from error
@@ -116,8 +120,8 @@ async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> Non
         if chunk is None:  # grpcio's result for a message that it cannot parse
             raise SnapshotTransferError("malformed snapshot chunk")
 
-        chunk_s = max(chunk_s * 0.75, loop.time() - started_at)
+        chunk_interval_s = max(chunk_interval_s * 0.75, loop.time() - started_at)
         # Suspend the watchdog meanwhile, so that a slow local disk is not taken for a stalled connection.
         watchdog.record_progress(extra_timeout_s=inf)
         await on_chunk(chunk.data)
-        watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
+        watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_interval_s)

@@ -5,8 +5,9 @@ heartbeat. The other members can therefore get several Accepts together, which t
 fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority stalls, the
 pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
 
-A follower that has just passed on a request gets the next Accept at once, because its clients wait for that. Its vote
-will then come anyway, so it stands in for one of the fastest voters, unless it still owes an earlier vote.
+A follower that has just forwarded a request gets the next Accept at once, because its clients are waiting. Since that
+follower will vote promptly anyway, it becomes a *stand-in*: it takes the place of one of the fastest voters, whose
+Accept can then be delayed. A follower that has not yet answered an earlier Accept cannot be a stand-in.
 
 This only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a heartbeat
 cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not delivered.
@@ -34,10 +35,12 @@ class _FastestMajority:
     """Tracks the voters whose replies are furthest ahead, just enough to form a majority with the leader."""
 
     def __init__(self) -> None:
+        # The position of each voter's latest reply.
         self._answered: dict[AcceptorId, _Position] = {}
         self._fastest: list[AcceptorId] = []
 
     def on_reply(self, sender: AcceptorId, answered: _Position, voters: Collection[AcceptorId]) -> None:
+        """Record a reply. Its sender displaces the slowest of the fastest voters if it is now further ahead."""
         if sender not in voters:
             return
         self._answered[sender] = answered
@@ -52,7 +55,7 @@ class _FastestMajority:
         return voter in self._answered and self._answered[voter] >= position
 
     def excludes(self, member: AcceptorId, preferred: Sequence[AcceptorId] = ()) -> bool:
-        """Return whether the majority is complete without `member`, if the `preferred` voters come first."""
+        """Return whether `member` is left out of a majority that takes `preferred` voters first, then the fastest."""
         if not self._fastest:
             return False
         ranked = list(dict.fromkeys([*preferred, *self._fastest]))
@@ -63,7 +66,7 @@ class ThriftySender:
     """Filters a node's outgoing messages. The messages to each peer stay in order. Times are monotonic seconds.
 
     Attributes:
-        deadline: When `messages_to_send_now` must be called, with or without new messages.
+        deadline: When `messages_to_send_now` must be called, even without new messages. inf if nothing is delayed.
     """
 
     def __init__(self) -> None:
@@ -72,10 +75,12 @@ class ThriftySender:
         # The majorities can differ, because only writes wait for a disk.
         self._read_majority = _FastestMajority()
         self._write_majority = _FastestMajority()
-        self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}  # the last one that each peer got without delay
+        # For each peer, the last heartbeat that it got without delay.
+        self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}
         self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got an Accept without delay
         self._sent_end: dict[AcceptorId, _Position] = {}  # one past the slot of that Accept
-        self._with_clients: dict[AcceptorId, None] = {}  # the followers that have sent a request since the last Accept
+        # An ordered set of the followers that have forwarded a client's request since the last Accept.
+        self._with_clients: dict[AcceptorId, None] = {}
 
     def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId]) -> None:
         """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
@@ -129,14 +134,17 @@ class ThriftySender:
         return selected
 
     def _owes_no_vote(self, follower: AcceptorId) -> bool:
+        """Return whether `follower` has answered the last Accept that it got without delay. False if it got none."""
         if follower not in self._sent_end:
             return False
         return self._write_majority.has_answered(follower, self._sent_end[follower])
 
     def _can_wait(self, to: AcceptorId, message: PeerMessage, stand_ins: Sequence[AcceptorId], now: float) -> bool:
-        """Return whether the peer is outside the fastest majority and just got a similar message without delay.
+        """Return whether `message` may be delayed.
 
-        The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.
+        The peer must be outside the fastest majority, and must recently have got a message of the same type without
+        delay. The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be
+        fastest.
         """
         if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
             if to in self._with_clients:

@@ -4,7 +4,8 @@ The newest known configuration lists the peers to dial and admit, with their add
 address in its handshake. Links try both addresses, so a peer stays reachable if the configured one is stale or wrong.
 Dialing a wrong address is safe, because the certificate and the handshake verify who is at the other end.
 
-One channel carries consensus messages and the other bulk data.
+A *link* (`PeerLink`) is an outgoing connection that redials itself. Each peer gets two links, one per *channel*. The
+consensus channel carries votes and heartbeats, and the bulk channel carries catch-up data and forwarded writes.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ class PeerHandler(Protocol):
         """Stream this node's state to a peer."""
 
     def on_configuration(self, configuration: ClusterConfiguration) -> None:
-        """Learn the newest configuration that a peer knows, which may be an old one."""
+        """Receive the newest configuration that a peer knows. This node may already know a newer configuration."""
 
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
         """Receive the messages of one frame, in the order in which they were sent."""
@@ -122,11 +123,14 @@ class PeerTransport:
             on_up=lambda peer: self._handler.on_link_up(peer),  # noqa: PLW0108 - there is no handler yet
             on_lost=lambda peer: self._handler.on_link_lost(peer),  # noqa: PLW0108
         )
+        # The newest run of this node's timeline when `on_applied` last compared timelines.
         self._compared_run: Run | None = None
+        # A peer is absent until a handshake shows which cluster it belongs to.
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
         self._message_filter = message_filter
         self._spawn = spawn
 
+        # None until `connect`.
         self._cluster_id: bytes | None = None
         self._configuration = ClusterConfiguration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
@@ -243,9 +247,11 @@ class PeerTransport:
             link.send(batch)
 
     def on_applied(self) -> None:
-        """Compare timelines again if the applied slots have started a run. Timelines can diverge only there.
+        """Compare timelines with the peers again if the slots just applied have started a new run.
 
-        Call this before any client sees those slots. Peers compare before they act on this node's next message.
+        A timeline consists of *runs* of consecutive slots (see `kvstore.state.timeline`), and two timelines can diverge
+        only where a run starts. Call this before any client sees the applied slots. The next frame to each peer carries
+        a fresh handshake, so the peers compare too before they act on this node's next message.
         """
         run = self._handshaker.last_run
         if run is not self._compared_run:
@@ -293,11 +299,13 @@ class PeerTransport:
         await self._listener.close(grace_s)
 
     def _connector_for(self, peer: AcceptorId) -> Connector:
+        """Return a connector that accepts only the certificate of `peer`."""
         return self._connector.with_certificate_check(
             lambda certificate: self._certificate_checker.check_member(certificate, node_id_of(peer))
         )
 
     def _addresses_of(self, peer: AcceptorId) -> list[str]:
+        """Return the addresses to dial: first the announced address, if there is one, then the configured address."""
         configured = self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
         announced = self._announced_addresses.get(peer)
         return [announced or configured, configured]
@@ -340,8 +348,9 @@ class PeerTransport:
         id of the peer's cluster if that differs from this node's, and is empty otherwise.
         """
         if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
-            # The timelines parted while the handshake was on its way, so the numbers that the peer has seen belong to
-            # another timeline. Resetting the log now would leave neither timeline with a quorum.
+            # The timelines diverged while the handshake was on its way, so the incarnation and log sequence that the
+            # peer has seen belong to another timeline. Reporting a rollback would make this node reset its log, which
+            # would leave neither timeline with a quorum.
             self._handle_divergence(peer, slot)
             return
 
@@ -363,6 +372,7 @@ class PeerTransport:
             self._handler.on_diverged(peer, slot)
 
     def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
+        """Record that `peer` belongs to another cluster, and tell the handler if too few voters remain for a quorum."""
         assert self._cluster_id is not None, "links are dialed only after joining"
         self._is_in_same_cluster[peer] = False
         remaining = [voter for voter in self._configuration.voters if self._is_in_same_cluster.get(voter, True)]
@@ -382,6 +392,7 @@ class PeerTransport:
             self._handler.heard_from(sender, channel)
 
     def _on_handshake(self, handshake: Handshake) -> None:
+        """Record a peer's accepted or refreshed handshake. The peer is evidently up, so redial it without a backoff."""
         self._handshaker.record_accepted_handshake(handshake)
         self._handler.on_configuration(handshake.configuration)
 

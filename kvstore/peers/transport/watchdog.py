@@ -1,8 +1,9 @@
-"""Detection of dialed connections that stall without an error.
+"""Detects outgoing connections that stall without an error. Peer links and snapshot downloads use it.
 
 Silence alone is weak evidence: the peer may be busy or far away, and then redialing only loses the data in flight.
-After a short silence the watchdog therefore probes the peer on a new connection. If the probe is answered and the old
-connection stays silent, the old one is abandoned. If neither responds, the old one is kept for `IDLE_TIMEOUT_S`.
+After a short silence the watchdog therefore *probes* the peer, by calling `Hello` on a new connection. If the probe is
+answered and the watched connection stays silent, that connection is abandoned. If the probe is not answered either, the
+watched connection is kept until it has been silent for `IDLE_TIMEOUT_S`.
 """
 
 import asyncio
@@ -23,7 +24,8 @@ The watchdog wakes once per keepalive interval, so it probes after three silent 
 stall is reported one interval later, before the default election timeout has passed.
 """
 
-_RECOVERY_PROBES: Final = 3  # the old connection gets this many times the duration of a successful probe to respond
+# After a successful probe, the watched connection may take this multiple of the probe's duration to respond.
+_RECOVERY_PROBES: Final = 3
 
 
 class ConnectionStalled(Exception):
@@ -46,7 +48,7 @@ class Watchdog:
         self.address = address
         self._send_keepalive = send_keepalive
         self._silent_s = 0.0
-        """How long the peer has been silent.
+        """How long the peer has been silent. It starts below zero if `record_progress` has allowed extra time.
 
         Each wait adds at most its intended length, so that a pause of this process is not blamed on the peer.
         """
@@ -68,6 +70,7 @@ class Watchdog:
             TimeoutError: If the block itself raised it.
         """
         self.record_progress()
+        # This timeout has no deadline. `_watch` makes it expire, which cancels the enclosed block.
         interrupt = asyncio.timeout(None)
         task = asyncio.create_task(self._watch(interrupt), name=f"watchdog for {self.address}")
         try:
@@ -82,6 +85,7 @@ class Watchdog:
             await asyncio.wait([task])
 
     async def _watch(self, interrupt: asyncio.Timeout) -> str:
+        """Wait for a stall, make `interrupt` expire, and return the reason."""
         try:
             reason = await self._wait_for_stall()
         except Exception:
@@ -91,6 +95,7 @@ class Watchdog:
         return reason
 
     async def _wait_for_stall(self) -> str:
+        """Send keepalives and probes until the connection counts as stalled, and return the reason."""
         while True:
             await asyncio.sleep(KEEPALIVE_S)
             if self._probe_answered:

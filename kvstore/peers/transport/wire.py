@@ -27,9 +27,9 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Size limit of a frame, and therefore of a message."""
 
 IDLE_TIMEOUT_S: Final = 8
-"""How long a silent connection is kept. It is also the limit for connecting and making a call: up to four round trips.
+"""How long a silent connection is kept. It also limits connecting plus one call, which take up to four round trips.
 
-A link is closed sooner if the peer answers `Hello` on a new connection, which suggests that only the old one is broken.
+A `Link` stream is closed sooner if the peer answers `Hello` on a new connection (see `watchdog`).
 """
 
 KEEPALIVE_S: Final = 0.2
@@ -49,8 +49,10 @@ GRPC_OPTIONS: Final = (
 SQLITE_INTEGER_MAX: Final = 2**63 - 1
 """Limit of slots, ballot rounds and other counters, which are stored as signed SQLite integers."""
 
+# The time limit of the `Hello` call with which a watchdog probes a silent peer.
 HELLO_TIMEOUT_S: Final = 1.0
-_MESSAGES_TAG: Final = bytes([pb.Frame.MESSAGES_FIELD_NUMBER << 3 | 2])  # wire type 2: length-delimited
+# The protobuf tag that precedes each item of `Frame.messages`. Wire type 2 means length-delimited.
+_MESSAGES_TAG: Final = bytes([pb.Frame.MESSAGES_FIELD_NUMBER << 3 | 2])
 
 
 class MalformedMessage(Exception):

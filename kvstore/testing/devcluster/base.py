@@ -1,4 +1,8 @@
-"""What every local cluster has in common: its ports, the settings of its nodes, membership changes and partitions."""
+"""The base classes of local clusters, which run all their nodes on this machine.
+
+`ClusterLayout` knows the nodes' ports, directories and settings, and simulates partitions. `Cluster` adds crashes,
+restarts, membership changes and waiting. A subclass such as `LocalCluster` supplies the way to run a node.
+"""
 
 import shutil
 from abc import ABC, abstractmethod
@@ -89,18 +93,18 @@ class ClusterLayout:
                 `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
             one_way: Drop only the messages from each group to the groups listed after it.
         """
-        sets = []
+        node_sets = []
         for group in groups:
             node_ids = [group] if isinstance(group, int) else group
-            sets.append({self._known(node_id) for node_id in node_ids})
-        if len(sets) < 2:
+            node_sets.append({self._known(node_id) for node_id in node_ids})
+        if len(node_sets) < 2:
             raise ClusterError("a partition needs at least two groups of nodes")
 
         links: list[tuple[int, int]] = []
-        for one, other in combinations(sets, 2):
-            if one & other:
-                raise ClusterError(f"node {min(one & other)} is in two groups")
-            links += product(one, other)
+        for senders, receivers in combinations(node_sets, 2):
+            if senders & receivers:
+                raise ClusterError(f"node {min(senders & receivers)} is in two groups")
+            links += product(senders, receivers)
         if not one_way:
             links += [(receiver, sender) for sender, receiver in links]
         self._running_partitions().block(links)
@@ -110,6 +114,7 @@ class ClusterLayout:
         self._running_partitions().heal()
 
     def _prepare_nodes(self) -> None:
+        """Before the cluster starts, check its ports, issue missing certificates and clear all partitions."""
         for node_id in self.node_ids:
             self._check_ports_free(node_id)
         if self.certs is not None:
@@ -118,6 +123,7 @@ class ClusterLayout:
         self._partitions.heal()
 
     def _prepare_joiner(self, node_id: int, settings: dict[str, Any]) -> None:
+        """Check a new node's ports, issue its certificate, and record the settings with which it joins."""
         self._check_ports_free(node_id)
         if self.certs is not None:
             ensure_certificates(self.certs.path, nodes=[node_id])
@@ -125,13 +131,16 @@ class ClusterLayout:
         self._membership[node_id] = {"listen_peer": self._address(node_id, offset=1), "join": others, **settings}
 
     def _settings(self, node_id: int) -> dict[str, Any]:
+        """Return a node's `kv-server` settings, keyed by flag name with underscores."""
         tls = {"certs_dir": str(self.certs.path)} if self.certs else {}
         return {"id": node_id, **self._membership[node_id], **tls, "data_dir": str(self.node_dir(node_id))}
 
     def _address(self, node_id: int, *, offset: int = 0) -> str:
+        """Return a node's client address, or its peer address if `offset` is 1."""
         return f"{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1) + offset}"
 
     def _known(self, node_id: int) -> int:
+        """Return `node_id`, or raise `ClusterError` if the cluster has no such node."""
         if node_id not in self._membership:
             known = ", ".join(map(str, self.node_ids))
             raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")
@@ -152,7 +161,7 @@ class ClusterLayout:
 class Cluster(ClusterLayout, ABC):
     """Nodes that can be started, crashed, added and waited for. All failures raise `ClusterError`.
 
-    As a context manager, it starts the nodes, waits until they have settled, and stops them on exit.
+    As a context manager, it starts the nodes, calls `wait_settled`, and stops the nodes on exit.
     """
 
     def __init__(self, data_dir: Path, *, nodes: int, base_port: int, secure: bool) -> None:
@@ -266,9 +275,10 @@ class Cluster(ClusterLayout, ABC):
     def wait_settled(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> int:
         """Wait until the given nodes have settled, and return the id of their leader.
 
-        Nodes have settled when each is listed as a member by name, votes unless it is a learner, serves clients,
-        follows the same leader, and has applied every slot that was decided before. The default is all nodes that have
-        not been killed, terminated or paused. During a partition, name those that can reach a quorum.
+        Nodes have *settled* when each is listed as a member by name, votes unless it is a learner, serves clients,
+        follows the same leader, and has applied every slot that was decided before this call. The default is all nodes
+        that have not been killed, terminated or paused. During a partition, pass only the nodes that can reach a
+        quorum.
 
         The first call after `start` also enables authentication in a secured cluster.
         """
@@ -301,7 +311,7 @@ class Cluster(ClusterLayout, ABC):
         """Wait until the given nodes (default: all) accept requests. Unlike `wait_settled`, this needs no quorum."""
         self._wait(node_ids or self.node_ids, self._has_started, "has not started", timeout_s)
 
-    # What a subclass provides
+    # Hooks for subclasses
 
     @abstractmethod
     def _start_node(self, node_id: int, environment: Mapping[str, str]) -> None:
@@ -352,6 +362,8 @@ class Cluster(ClusterLayout, ABC):
         return node_id
 
     def _wait(self, node_ids: Iterable[int], condition: Callable[[int], bool], problem: str, timeout_s: float) -> None:
+        """Wait until `condition` holds for each node in turn. `problem` describes a timeout in the error message."""
+
         def is_done() -> bool:
             self._check_running([node_id])
             return condition(node_id)
@@ -367,8 +379,9 @@ class Cluster(ClusterLayout, ABC):
             raise ClusterError(self._describe(dead[0], None))
 
     def _find_leader(self) -> int | None:
-        found = [i for i in self.node_ids if self.is_alive(i) and self._leads_majority(i)]
-        return found[0] if len(found) == 1 else None
+        """Return the node that leads a majority, or None unless exactly one node appears to."""
+        leaders = [i for i in self.node_ids if self.is_alive(i) and self._leads_majority(i)]
+        return leaders[0] if len(leaders) == 1 else None
 
     def _connect(self, node_ids: Iterable[int]) -> Client:
         # Use unary RPCs, because a pipelined client makes an extra write to open its retry session.
@@ -397,6 +410,7 @@ class Cluster(ClusterLayout, ABC):
                     raise ClusterError(f"cannot enable authentication: {error}") from error
 
     def _check_replaceable(self, node_id: int) -> None:
+        """Raise `ClusterError` unless the other running voters form a quorum."""
         others = {i for i in self.node_ids if i != node_id and self.is_alive(i)}
         if not others:
             raise ClusterError(f"cannot replace node {node_id}: no other node is running")
@@ -415,9 +429,9 @@ class Cluster(ClusterLayout, ABC):
 
 
 def next_node_id(node_ids: Iterable[int]) -> int:
-    """Return the id after the highest one. Ids determine ports, so after `NODES_MAX` the lowest free one is reused."""
-    taken = set(node_ids)
-    free = [i for i in range(1, NODES_MAX + 1) if i not in taken]
-    if not free:
+    """Return the id for a new node: the highest id plus one, or the lowest free id if that would exceed `NODES_MAX`."""
+    used_ids = set(node_ids)
+    free_ids = [i for i in range(1, NODES_MAX + 1) if i not in used_ids]
+    if not free_ids:
         raise ClusterError(f"a local cluster has at most {NODES_MAX} nodes: remove one first")
-    return next((i for i in free if i > max(taken)), free[0])
+    return next((i for i in free_ids if i > max(used_ids)), free_ids[0])

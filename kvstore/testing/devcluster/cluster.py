@@ -1,7 +1,8 @@
 """A local cluster of `kv-server` processes. Nodes are never restarted automatically.
 
-One terminal may start a node and another may kill it, so `cluster.json` records the nodes and their processes. It is
-replaced atomically under a lock, and is kept when the cluster stops, so that the next start runs the same nodes.
+Several processes can control one cluster: `kv-cluster` in one terminal may start a node, and in another terminal kill
+it. The *state file* `cluster.json` therefore records the nodes and their processes. The file is replaced atomically
+under a lock. It is kept when the cluster stops, so that the next start runs the same nodes.
 """
 
 import enum
@@ -46,12 +47,14 @@ class _State:
 
     base_port: int
     is_secure: bool
+    # For each node id, the settings with which the node finds its peers.
     membership: dict[int, dict[str, Any]]
     server_command: Sequence[str]
     server_flags: Sequence[str]
     environment: dict[str, str]
     supervisor: Process | None = None  # the process that started the cluster; None once it has been stopped
-    processes: dict[int, Process] = field(default_factory=dict)  # each node's current or last one
+    # Each node's current or last process.
+    processes: dict[int, Process] = field(default_factory=dict)
 
 
 class LocalCluster(Cluster):
@@ -255,7 +258,8 @@ class LocalCluster(Cluster):
         def claims_to_lead() -> bool:
             return "\netcd_server_is_leader 1" in self._get(node_id, "/metrics")
 
-        # A linearizable read makes the leader ask a majority.
+        # A linearizable read makes the leader ask a majority. A follower serves such a read too, so check the node's
+        # claim again afterwards.
         return claims_to_lead() and self._get(node_id, "/readyz/linearizable_read") == "ok\n" and claims_to_lead()
 
     def _describe(self, node_id: int, problem: str | None) -> str:
@@ -263,6 +267,7 @@ class LocalCluster(Cluster):
         return f"node {node_id} {problem}; its log ends:\n{self.log_tail(node_id)}"
 
     def _get(self, node_id: int, path: str, timeout_s: float = 1.0) -> str:
+        """Return the body of a node's response to an HTTP GET request, or an empty string if it does not answer."""
         context = None
         if options := self.client_options:
             context = ssl.create_default_context(cafile=options["ca_cert"])
@@ -271,6 +276,7 @@ class LocalCluster(Cluster):
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
+        """Hold the lock that serializes changes to the state file across processes."""
         if not self.data_dir.is_dir():
             raise ClusterError(f"no cluster is running in {self.data_dir}: there is no such directory")
         with open(self.data_dir / "cluster.lock", "a", encoding="ascii") as lock:
@@ -279,6 +285,7 @@ class LocalCluster(Cluster):
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
+        """Lock and reload the state file before the block, and save it after the block."""
         with self._locked():
             self.reload_nodes()
             yield
@@ -286,6 +293,7 @@ class LocalCluster(Cluster):
             self._save()
 
     def _adopt(self, state: _State) -> None:
+        """Make `state` the current state, and update the fields of the base class that mirror it."""
         self._state = state
         self._membership = state.membership
         self._is_secure = state.is_secure
@@ -296,12 +304,13 @@ class LocalCluster(Cluster):
         draft.replace(self.data_dir / "cluster.json")
 
     def _check_not_running(self, saved: _State, this_process: Process | None) -> None:
+        """Raise `ClusterError` if a node in `saved` is alive, or another live process has started the cluster."""
         live_ids = [str(i) for i, process in saved.processes.items() if processes.is_alive(process)]
-        other = saved.supervisor if saved.supervisor != this_process else None
+        other_supervisor = saved.supervisor if saved.supervisor != this_process else None
         if live_ids:
             detail = f"nodes {', '.join(live_ids)}"
-        elif other and processes.is_alive(other):
-            detail = f"process {other.pid}"
+        elif other_supervisor and processes.is_alive(other_supervisor):
+            detail = f"process {other_supervisor.pid}"
         else:
             return
         raise ClusterError(
@@ -311,6 +320,7 @@ class LocalCluster(Cluster):
 
 
 def _read(data_dir: Path) -> _State | None:
+    """Return the contents of the state file, or None if there is no such file."""
     path = data_dir / "cluster.json"
     try:
         data = json.loads(path.read_text(encoding="utf-8"))
@@ -326,6 +336,7 @@ def _read(data_dir: Path) -> _State | None:
 
 
 def _read_running(data_dir: Path) -> _State:
+    """Return the contents of the state file, or raise `ClusterError` if the cluster is not running."""
     state = _read(data_dir)
     if state is None or state.supervisor is None:
         raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")

@@ -1,4 +1,19 @@
-"""Runs the user's commands. A command under a lock or a leadership is stopped before its lease can expire."""
+"""Runs the programs that the user passes to `kv-client`, which this module calls *commands*.
+
+There are three ways to run a command:
+
+- `replace_process` turns this process into the command, for `kv-client exec`.
+- `run_command` runs the command as a child and waits, for `kv-client watch`.
+- `run_while_held` runs the command under a *holder*: a lock, a leadership or a group membership, which depends on a
+  lease. The command is stopped before the lease can expire.
+
+On Linux, `run_while_held` starts two helper processes. `kvclient.cli.supervisor` starts the command's *first process*,
+and tracks all of its descendants. `kvclient.cli.relay` finds out whether the command has already received a signal:
+
+    kv-client --signals--> relay --signals--> supervisor --signals--> command
+    kv-client ----------deadlines-----------> supervisor
+    kv-client <----------reports------------- supervisor
+"""
 
 import os
 import select
@@ -16,28 +31,34 @@ from kvclient.api.keep_alive import clock
 from kvclient.blocking.api import LeaseHolder
 from kvclient.cli import relay, supervisor
 from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, print_error, raise_interrupted, signal_of
+from kvclient.cli.supervisor import Event
 
 _GRACE_S: Final = 30.0  # between SIGTERM and SIGKILL while the lease is healthy; Kubernetes has the same default
-_NOTICE_SHARE: Final = 0.1  # the share of the TTL between SIGTERM and SIGKILL if the lease is lost or running out
+
+# If the lease is running out: SIGTERM, then the *notice* period, SIGKILL, a safety *margin*, and the earliest expiry.
+_NOTICE_SHARE: Final = 0.1  # of the TTL
 _NOTICE_MAX_S: Final = 5.0
-_MARGIN_SHARE: Final = 0.05  # the share of the TTL that is left at SIGKILL
-_POLL_S: Final = 0.05
+_MARGIN_SHARE: Final = 0.05  # of the TTL
+
+_POLL_S: Final = 0.05  # between checks of whether the lease has been renewed or lost
+_STDERR_FD: Final = 2
 
 
 def _signals(*names: str) -> set[int]:
-    return {number for number in signal.Signals if number.name in names}  # Windows lacks most
+    """Return the numbers of the named signals that exist on this system. Windows lacks most signals."""
+    return {number for number in signal.Signals if number.name in names}
 
 
 _TERMINATIONS: Final = _signals("SIGTERM", "SIGHUP")
 _KEYSTROKES: Final = _signals("SIGINT", "SIGQUIT")
 # These signals act on `kv-client` itself, so a suspended job stops renewing its lease.
 _JOB_CONTROL: Final = _signals("SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGCONT")
-# The rest cannot be caught, or are about this process itself.
+# SIGKILL cannot be caught, and the signals after it report events of this process itself.
 _NOT_FORWARDED: Final = _JOB_CONTROL | _signals("SIGKILL", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
 
 
 def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> NoReturn:
-    """Replace this process with a command, which starts as it does under `env` with these additional variables.
+    """Replace this process with a command, and add `variables` to its environment, as env(1) does.
 
     Raises:
         OSError: If the command cannot be started.
@@ -67,7 +88,7 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
     except KeyboardInterrupt as interrupt:
         try:
             if child is not None and _is_keystroke(signal_of(interrupt)):
-                child.wait()
+                child.wait()  # the command got the keystroke too, so let it clean up
         finally:
             _stop(child)
         raise
@@ -75,6 +96,7 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
 
 
 def _stop(child: subprocess.Popen[bytes] | None) -> None:
+    """Stop the command, and on Linux its descendants too. `child` is None if `Popen` itself was interrupted."""
     if sys.platform == "linux":
         supervisor.stop_descendants(_NOTICE_MAX_S)
     elif child is not None:
@@ -98,6 +120,7 @@ def _reporting_failure_to_start(command: Sequence[bytes]) -> Iterator[None]:
 
 @contextmanager
 def _handling(signal_numbers: Iterable[int], handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
+    """Install `handler` for these signals within the block."""
     with ExitStack() as stack:
         for number in signal_numbers:
             previous = signal.signal(number, handler)
@@ -106,7 +129,8 @@ def _handling(signal_numbers: Iterable[int], handler: Callable[..., object] | si
 
 
 def _unless_ignored(signal_numbers: Iterable[int]) -> list[int]:
-    return [number for number in signal_numbers if signal.getsignal(number) != signal.SIG_IGN]  # as under nohup
+    """Leave out the signals that this process ignores, such as SIGHUP under `nohup`."""
+    return [number for number in signal_numbers if signal.getsignal(number) != signal.SIG_IGN]
 
 
 @contextmanager
@@ -125,7 +149,7 @@ class _StopSchedule:
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
-        """Return the time on `clock` for SIGTERM. Renewals postpone it, and a loss brings it forward."""
+        """Return the time on `clock` for SIGTERM. Renewals postpone it. Once the holder is lost, SIGTERM is due."""
         if held_until := self._holder._held_until():
             self._stop_at = held_until - _MARGIN_SHARE * self._holder._ttl_s - self.notice_s
         else:
@@ -156,7 +180,7 @@ def run_while_held(
     *,
     on_ending: Callable[[], None] = lambda: None,
 ) -> int:
-    """Run a command as it would run alone, and then release `holder`. Stop the command if `holder` may be lost.
+    """Run a command, pass signals on to it, and then release `holder`. Stop the command if `holder` may be lost.
 
     `kvclient.cli.supervisor` says which of the command's processes are waited for, stopped or left running.
 
@@ -204,9 +228,9 @@ def exit_like_command(code: int) -> NoReturn:
 
 
 @contextmanager
-def _blocking_only(signal_numbers: Iterable[int]) -> Iterator[Iterable[int]]:
-    """Block exactly these signals within the block, and yield those that were blocked before."""
-    previous = signal.pthread_sigmask(signal.SIG_SETMASK, signal_numbers)
+def _signal_mask(*, blocked: Iterable[int]) -> Iterator[Iterable[int]]:
+    """Replace the set of blocked signals temporarily, and yield the previous set."""
+    previous = signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     try:
         yield previous
     finally:
@@ -215,7 +239,7 @@ def _blocking_only(signal_numbers: Iterable[int]) -> Iterator[Iterable[int]]:
 
 @contextmanager
 def _catching(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
-    """Yield a socket that receives a byte for each signal, which has no other effect."""
+    """Catch these signals within the block, and yield a socket that receives each signal's number as one byte."""
     with ExitStack() as stack:
         receiver, sender = map(stack.enter_context, socket.socketpair())
         sender.setblocking(False)
@@ -225,6 +249,48 @@ def _catching(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
             yield receiver
 
 
+class _SupervisorLink:
+    """Exchanges messages with a running supervisor. Messages to a supervisor that has just ended are dropped."""
+
+    def __init__(self, channel: socket.socket, relay_process: subprocess.Popen[bytes]) -> None:
+        self.channel = channel
+        self._relay = relay_process
+        self._sent_deadline: float | None = None
+
+    def set_deadline(self, stop_at: float) -> None:
+        """Tell the supervisor when to stop the command, if that time has changed."""
+        if stop_at != self._sent_deadline:
+            self._sent_deadline = stop_at
+            with suppress(ConnectionError):
+                self.channel.send(supervisor.DEADLINE.pack(stop_at))
+
+    def forward_signal(self, number: int) -> None:
+        """Pass on a signal through the relay, or directly if the relay is dead or suspended."""
+        assert self._relay.stdin is not None, "it is a pipe"
+        with suppress(ConnectionError):
+            if self._relay.poll() is None and not supervisor.is_suspended(self._relay.pid):
+                self._relay.stdin.write(bytes([number]))
+            else:
+                was_sent_to_group = False  # an assumption, since only the relay can tell
+                self.channel.send(supervisor.SIGNAL.pack(number, was_sent_to_group))
+
+    def send_end_of_signals(self) -> None:
+        """Answer `Event.FIRST_ENDED`. The answer travels like a signal, so that it arrives after earlier signals."""
+        self.forward_signal(supervisor.END_OF_SIGNALS)
+
+    def receive_report(self) -> tuple[Event, int, str]:
+        """Return the next report's event, value and text. If the supervisor has died, kill the command and fail."""
+        try:
+            report = self.channel.recv(supervisor.REPORT.size)
+        except ConnectionResetError:  # raised once if the supervisor exited with messages unread; its reports follow
+            report = self.channel.recv(supervisor.REPORT.size)
+        if not report:
+            supervisor.kill_descendants()
+            fail(ExitCode.FAILED, "the command was killed because its supervisor process ended unexpectedly")
+        event, value, text = supervisor.REPORT.unpack(report)
+        return Event(event), value, text.rstrip(b"\0").decode(errors="replace")
+
+
 def _run_supervised(
     command: Sequence[bytes],
     variables: Mapping[str, str],
@@ -232,53 +298,55 @@ def _run_supervised(
     signals: socket.socket,
     on_ending: Callable[[], None],
 ) -> int | None:
-    """Return the exit code, or None if the command was cut short. See `kvclient.cli.supervisor`."""
+    """Run a command under a supervisor, and forward the signals that arrive on the socket `signals`.
+
+    Returns:
+        The exit code as `run_while_held` defines it, or None if `schedule` stopped the command.
+    """
     # The supervisor starts before `_handling`, so that it inherits which signals are ignored. Ignored signals are then
     # forwarded too, because the command may install handlers for them.
     with (
-        _supervisor(command, variables, schedule.notice_s) as (channel, forward),
+        _start_supervisor(command, variables, schedule.notice_s) as link,
         _handling(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
-        _blocking_only(()),  # unblocks all signals
+        _signal_mask(blocked=()),
     ):
         inputs = select.poll()
-        inputs.register(channel, select.POLLIN)
+        inputs.register(link.channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
-        sent_stop_at = None
         has_first_ended = False
-        stop_code = None  # what replaces an exit code of 0, as decided by the first request to stop
+        stop_signal: int | None = None  # the first request to stop
+        was_wait_interrupted = False  # whether that request came while only background processes were left
         while True:
-            stop_at = schedule.stop_at()
-            if stop_at != sent_stop_at:
-                sent_stop_at = stop_at
-                with suppress(ConnectionError):  # the supervisor has just ended
-                    channel.send(supervisor.DEADLINE.pack(stop_at))
+            link.set_deadline(schedule.stop_at())
 
             ready = dict(inputs.poll(1000 * _POLL_S))
             # Read the signals even if their socket is not in `ready`: a signal's handler runs after `poll` has ended.
             for number in _read_signal_numbers(signals):
                 if number == signal.SIGTERM:
                     on_ending()
-                if stop_code is None and number in supervisor.STOP_SIGNALS:
-                    stop_code = -number if has_first_ended else 0
-                forward(number)
+                if stop_signal is None and number in supervisor.STOP_SIGNALS:
+                    stop_signal = number
+                    was_wait_interrupted = has_first_ended
+                link.forward_signal(number)
 
-            if channel.fileno() not in ready:
+            if link.channel.fileno() not in ready:
                 continue
-            match _receive_report(channel):
-                case supervisor.EXITED, code, _:
-                    if code == 0 and stop_code is not None:
-                        return stop_code
-                    return code
-                case supervisor.CUT_SHORT, _, _:
+            event, value, text = link.receive_report()
+            match event:
+                case Event.EXITED:
+                    if value == 0 and stop_signal is not None and was_wait_interrupted:
+                        return -stop_signal  # the first process succeeded, but its background work did not finish
+                    return value
+                case Event.CUT_SHORT:
                     return None
-                case supervisor.NOT_STARTED, error_number, _:
-                    raise OSError(error_number, os.strerror(error_number))
-                case supervisor.FIRST_ENDED, _, _:
+                case Event.NOT_STARTED:
+                    raise OSError(value, os.strerror(value))
+                case Event.FIRST_ENDED:
                     has_first_ended = True
                     on_ending()
-                    forward(signal.SIGCHLD)  # tells the supervisor that all earlier signals have been forwarded
-                case supervisor.WARNING, _, text:
-                    _warn_without_waiting(text.rstrip(b"\0").decode(errors="replace"))
+                    link.send_end_of_signals()
+                case Event.WARNING:
+                    _warn_without_waiting(text)
 
 
 def _read_signal_numbers(signals: socket.socket) -> bytes:
@@ -295,61 +363,42 @@ def _warn_without_waiting(text: str) -> None:
     stderr would cause a SIGPIPE, which would be forwarded to the command.
     """
     stderr = select.poll()
-    stderr.register(2, select.POLLOUT)
-    if stderr.poll(0) == [(2, select.POLLOUT)]:
+    stderr.register(_STDERR_FD, select.POLLOUT)
+    if stderr.poll(0) == [(_STDERR_FD, select.POLLOUT)]:
         with suppress(OSError):
             print_error(text)
 
 
 @contextmanager
-def _supervisor(
+def _start_supervisor(
     command: Sequence[bytes], variables: Mapping[str, str], notice_s: float
-) -> Iterator[tuple[socket.socket, Callable[[int], None]]]:
-    """Yield a socket to a new supervisor, and a function that passes on a signal. The command ends with the block."""
-
-    def forward(number: int) -> None:
-        assert relayer.stdin is not None, "it is a pipe"
-        with suppress(ConnectionError):  # the supervisor has just ended
-            if relayer.poll() is None and not supervisor.is_suspended(relayer.pid):
-                relayer.stdin.write(bytes([number]))
-            else:
-                channel.send(bytes([number, False]))  # without the relay, assume that only this process got it
-
-    python = [sys.executable, "-I", "-S"]
+) -> Iterator[_SupervisorLink]:
+    """Start the supervisor and the relay. Leaving the block stops the command, if it is still running."""
+    python = [sys.executable, "-I", "-S"]  # ignores the PYTHON* variables and site-packages
     with ExitStack() as stack:
         supervisor.adopt_orphans(is_enabled=True)  # in case the supervisor is killed
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
         channel, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         stack.enter_context(channel)
-        with other_end, _blocking_only(signal.valid_signals()) as blocked:  # for both processes to inherit
+        # Both helpers start with all signals blocked. The supervisor restores the original mask for the command.
+        with other_end, _signal_mask(blocked=signal.valid_signals()) as original_mask:
             other_end.set_inheritable(True)
-            mask = " ".join(map(str, blocked))
+            mask = " ".join(map(str, original_mask))
             arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
             process = subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False)  # noqa: S603
             stack.enter_context(process)
-            stack.callback(channel.shutdown, socket.SHUT_RDWR)
+            stack.callback(channel.shutdown, socket.SHUT_RDWR)  # makes the supervisor stop the command and exit
 
-            relayer = subprocess.Popen(  # noqa: S603
+            relay_process = subprocess.Popen(  # noqa: S603
                 [*python, relay.__file__],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=channel.fileno(),
                 stderr=subprocess.DEVNULL,
             )
-            stack.enter_context(relayer)
-            stack.callback(relayer.kill)
-        yield channel, forward
-
-
-def _receive_report(channel: socket.socket) -> tuple[int, int, bytes]:
-    try:
-        report = channel.recv(supervisor.REPORT.size)
-    except ConnectionResetError:  # raised once if the supervisor exited with messages unread; its reports follow
-        report = channel.recv(supervisor.REPORT.size)
-    if not report:
-        supervisor.kill_descendants()
-        fail(ExitCode.FAILED, "the command was killed because its supervisor process ended unexpectedly")
-    return supervisor.REPORT.unpack(report)
+            stack.enter_context(relay_process)
+            stack.callback(relay_process.kill)
+        yield _SupervisorLink(channel, relay_process)
 
 
 def _run_directly(
@@ -359,7 +408,7 @@ def _run_directly(
     signals: socket.socket,
     on_ending: Callable[[], None],
 ) -> int | None:
-    """Like `_run_supervised`, but only for the first process, on a system that cannot keep track of descendants."""
+    """Do the work of `_run_supervised` on systems other than Linux. Only the first process is signaled and awaited."""
     with subprocess.Popen(command, env=variables, close_fds=False) as child:  # noqa: S603  # the user's own command
         signals.settimeout(_POLL_S)
         while child.poll() is None:

@@ -1,36 +1,32 @@
 """A process between `kv-client` and the user's command, which tracks all of the command's processes. Linux only.
 
-It is a process of its own so that it still acts when `kv-client` is suspended or killed. As a *subreaper* it inherits
-the command's orphans, so that a process cannot escape by starting a new session or by losing its parent. The command
-can therefore stay in the process group of `kv-client`, and use the terminal like any other job.
+`kvclient.cli.processes` starts the supervisor for a command that needs a lease, as in `kv-client lock NAME -- CMD`.
+The supervisor is a separate process so that it can stop the command even if `kv-client` is suspended or killed.
 
-How the command's first process ends decides what happens to the others. A *daemon* is a process in its own session.
+Terms:
+
+- The *first process* is the process that executes the command. The *job* is that process and its descendants.
+- An *orphan* is a descendant whose parent has ended. The supervisor is a subreaper (see prctl(2)), so orphans become
+  its children. No process can escape, and so the job needs no process group of its own: it stays in the group of
+  `kv-client`, where it can use the terminal.
+- A *daemon* is a descendant that has moved to a new session (see setsid(2)), as `gpg-agent` does.
+- The *deadline* is the time, shortly before the lease can expire, at which the job gets SIGTERM.
+
+How the first process ends decides what happens to the other processes:
 
     the first process                            daemons         the rest
     exits with 0                                 left running    waited for
     exits with an error, or was told to stop     left running    stopped
     dies of a signal                             stopped         stopped
 
-A plain script dies of the signal that tells it to stop. If `kv-client` got that signal too, the daemons that were
-already orphans are left running. A daemon that still had its parent, as under `su -c`, counts as a step of the script.
+The last row has an exception, because a shell script without a trap dies of the signal that asks it to stop. If
+`kv-client` got the fatal signal too, daemons that were orphans before the signal are left running. A daemon that still
+had its parent, as under `su -c`, is a step of the script, and is stopped.
 
 At the deadline, or if `kv-client` dies, all processes are stopped.
 
-The script's arguments are:
-
-1. the descriptor of a socket to `kv-client`;
-2. the seconds between SIGTERM and SIGKILL at the deadline;
-3. the seconds between SIGTERM and SIGKILL for orphans that are stopped before the deadline;
-4. the signals that are blocked when the command starts;
-5. the command and its arguments.
-
-On the socket, the supervisor sends `REPORT`s, and receives two kinds of message:
-
-- A `DEADLINE`, at the start and after each renewal of the lease.
-- Two bytes for each signal that `kv-client` got: the signal's number, and whether it was sent to the whole process
-  group, as Ctrl-C is. `kvclient.cli.relay` finds that out.
-
 This file runs as a script, with all signals blocked. It imports little, because the lock is held while it starts.
+`_main` lists its arguments. Over a socket, it receives `DEADLINE` and `SIGNAL` messages, and sends `REPORT` messages.
 """
 
 import os
@@ -40,23 +36,51 @@ import struct
 import sys
 import time
 from contextlib import suppress
+from enum import Enum, IntEnum, auto
 
+# The messages from `kv-client`, which are told apart by their size.
 DEADLINE = struct.Struct("d")
-"""When to stop the command, in seconds on CLOCK_BOOTTIME."""
-REPORT = struct.Struct("ii256s")
-"""One of the following events, its value, and a text that is padded with zero bytes."""
-NOT_STARTED = 0  # the value is the errno
-FIRST_ENDED = 1  # the first process has ended, and others remain; see `_Job.on_signals_forwarded`
-WARNING = 2  # the text is for the user
-EXITED = 3  # the value is the exit code, or minus N for signal N
-CUT_SHORT = 4  # the deadline has passed, or `kv-client` has died
+"""The deadline, in seconds on CLOCK_BOOTTIME. It is the first message, and is sent again whenever it changes."""
+SIGNAL = struct.Struct("B?")
+"""The number of a signal that `kv-client` got, and whether its whole process group got the signal, as with Ctrl-C."""
+END_OF_SIGNALS: int = getattr(signal, "SIGCHLD", 0)  # Windows lacks SIGCHLD, and imports this module too
+"""In a `SIGNAL` message, says that all earlier signals have been forwarded. A real SIGCHLD is never forwarded."""
 
-_PR_SET_CHILD_SUBREAPER = 36
-_CLOCK_CHECK_S = 0.1  # the timeout of `poll` stands still while the machine is suspended
-_KILL_INTERVAL_S = 0.01
-_SETTLE_S = 1.0  # after an exit, for a new daemon to start its session and a filter such as `tee` to finish
-_LISTED_ORPHANS_MAX = 5
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # servers take SIGHUP and SIGQUIT for other requests
+# The message to `kv-client`.
+REPORT = struct.Struct("ii256s")
+"""An `Event`, an integer value, and a text that is padded with zero bytes."""
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+"""The signals that ask a job to stop. Servers use SIGHUP and SIGQUIT for other requests."""
+
+_PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
+_CLOCK_CHECK_S = 0.1  # the longest `poll`, whose timeout stands still while the machine is suspended
+_KILL_INTERVAL_S = 0.01  # between checks of whether signaled processes have ended
+_SETTLE_S = 1.0  # see `_Phase.SETTLING`
+_LISTED_ORPHANS_MAX = 5  # in one warning
+
+
+class Event(IntEnum):
+    """The kinds of `REPORT`."""
+
+    NOT_STARTED = 0  # the command could not be executed; the value is the errno
+    FIRST_ENDED = 1  # the first process has ended, and others remain; `kv-client` answers with `END_OF_SIGNALS`
+    WARNING = 2  # the text is for the user
+    EXITED = 3  # the job has ended; the value is the first process's exit code, or minus N for signal N
+    CUT_SHORT = 4  # the deadline has passed, or `kv-client` has died
+
+
+class _Phase(Enum):
+    """The phases of a job, in order. The job ends early if the first process leaves nothing to wait for or to stop."""
+
+    RUNNING = auto()
+    """The first process is running."""
+    COLLECTING_SIGNALS = auto()
+    """The first process has ended, but signals from before its end may still be on their way from `kv-client`."""
+    SETTLING = auto()
+    """A pause, in which a new daemon can start its session, and a filter such as `tee` can finish."""
+    HANDLING_ORPHANS = auto()
+    """The remaining processes are waited for or stopped."""
 
 
 class _Process:
@@ -72,7 +96,7 @@ class _Process:
         self.parent = int(fields[1])
         self.group = int(fields[2])
         self.session = int(fields[3])
-        self._ignored_signals = int(fields[30])
+        self._ignored_signals = int(fields[30])  # a bit mask, whose lowest bit is signal 1
 
     def ignores(self, signal_number: int) -> bool:
         return bool(self._ignored_signals & (1 << (signal_number - 1)))
@@ -80,7 +104,7 @@ class _Process:
 
 def adopt_orphans(*, is_enabled: bool) -> None:
     """Choose whether this process, instead of init, becomes the parent of its orphaned descendants."""
-    import ctypes  # noqa: PLC0415  # most commands of `kv-client` need not wait for it
+    import ctypes  # noqa: PLC0415  # most commands of `kv-client` need not wait for this import
 
     arguments = map(ctypes.c_ulong, (is_enabled, 0, 0, 0))
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, *arguments):
@@ -137,7 +161,7 @@ def _children() -> list[_Process]:
 
 
 def _child_pids() -> list[int]:
-    """Return the children without a search of /proc, or none on a kernel without CONFIG_PROC_CHILDREN."""
+    """Return the children's pids without searching /proc. The list is empty without CONFIG_PROC_CHILDREN."""
     with suppress(OSError), open("/proc/thread-self/children", "rb") as children:
         return [int(pid) for pid in children.read().split()]
     return []
@@ -180,38 +204,44 @@ def _now() -> float:
 
 
 class _Job:
-    """The command's processes, treated as the table above says.
+    """The command's processes, which are treated as the table in the module's docstring says.
 
-    Only the first process and, after it, the orphans get signals. A server thus stops its workers in its own way, and
-    any that it leaves behind become orphans in turn.
+    Signals go only to the first process, and after its end to the orphans. A server can thus stop its workers in its
+    own way. Workers that the server leaves behind become orphans, and get their signal then.
     """
 
     def __init__(self, channel: int, *, first_pid: int, grace_s: float) -> None:
-        self.exit_code: int | None = None
         self._channel = channel
         self._first_pid = first_pid
         self._grace_s = grace_s
-        self._group = os.getpgrp()
-        self._sessions = {os.getsid(0), first_pid}  # the first process is no daemon, even if it starts a session
-        self._orphans: list[_Process] = []  # those that must end before the job does
-        self._adopted_at: dict[int, float] = {}  # by pid, for the children seen while the first process ran
-        self._detached_sessions: dict[int, set[int]] = {}  # by signal: the children's sessions before it first arrived
-        self._was_told_to_stop = False
-        self._stopping: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
-        self._handle_orphans_at: float | None = None  # set when `kv-client` has answered FIRST_ENDED
-        self._kill_at: float | None = None
-        self._announced_action = ""
+        self._group = os.getpgrp()  # the process group that the job shares with `kv-client`
+
+        self._phase = _Phase.RUNNING
+        self.exit_code: int | None = None  # of the first process, once it has ended; minus N for signal N
+        self._settling_ends_at = 0.0  # used only in SETTLING
+
+        # For recognizing daemons. The first process is no daemon even if it starts a session, whose id is its pid.
+        self._job_sessions = {os.getsid(0), first_pid}
+        self._adopted_at: dict[int, float] = {}  # by pid: when a child was first seen; updated only in RUNNING
+        self._spared_sessions: dict[int, set[int]] = {}  # by signal: daemons to leave running if that signal is fatal
+
+        # For stopping orphans.
+        self._orphans: list[_Process] = []  # without the daemons that are left running
+        self._was_told_to_stop = False  # whether `kv-client` got one of `STOP_SIGNALS`
+        self._stopping_pids: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
+        self._kill_at: float | None = None  # when orphans get SIGKILL; None until stopping begins
+        self._announced_action = ""  # the last argument of `_announce`
 
     def forward(self, number: int, *, was_sent_to_group: bool) -> None:
-        """Pass on a signal that `kv-client` got, unless it has reached its recipient already."""
-        may_precede_exit = self._handle_orphans_at is None  # the signal may have come while the first process ran
-        if may_precede_exit and number not in self._detached_sessions:
-            self._detached_sessions[number] = self._sessions_before_signal(was_sent_to_group=was_sent_to_group)
+        """Pass on a signal that `kv-client` got, except to processes that got it as members of the process group."""
+        may_precede_exit = self._phase in (_Phase.RUNNING, _Phase.COLLECTING_SIGNALS)
+        if may_precede_exit and number not in self._spared_sessions:
+            self._spared_sessions[number] = self._sessions_before_signal(was_sent_to_group=was_sent_to_group)
 
-        if self.exit_code is None:
+        if self._phase is _Phase.RUNNING:
             targets = {self._first_pid}
-        elif was_sent_to_group and may_precede_exit:  # the first process got the signal, and may have died of it
-            targets = set()
+        elif self._phase is _Phase.COLLECTING_SIGNALS and was_sent_to_group:
+            targets = set()  # the first process got the signal, and may have died of it
         else:
             targets = {child.pid for child in _children() if self._belongs_to_job(child)}
 
@@ -222,35 +252,39 @@ class _Job:
         if number in STOP_SIGNALS:
             self._was_told_to_stop = True
             recipients = _look_up([*targets, *already_signaled])
-            # A script's background jobs ignore Ctrl-C.
-            self._stopping.update(process.pid for process in recipients if not process.ignores(number))
+            # A script's background processes ignore Ctrl-C, so they will still need SIGTERM.
+            self._stopping_pids.update(process.pid for process in recipients if not process.ignores(number))
         for pid in targets - already_signaled:
             _signal(pid, number)
 
-    def on_signals_forwarded(self) -> None:
-        """Schedule the handling of the orphans, now that `kv-client` has answered `FIRST_ENDED`.
-
-        `kv-client` answers by forwarding all signals that it has received so far, and then SIGCHLD as an end marker.
-        Only then does the supervisor know which orphans have already been told to stop.
-        """
-        self._handle_orphans_at = _now() + (0 if self._died_of_signal else _SETTLE_S)
+    def on_end_of_signals(self) -> None:
+        """Leave COLLECTING_SIGNALS. Only now is it known which orphans have already been told to stop."""
+        if self._died_of_signal:
+            self._phase = _Phase.HANDLING_ORPHANS
+        else:
+            self._phase = _Phase.SETTLING
+            self._settling_ends_at = _now() + _SETTLE_S
 
     def advance(self) -> bool:
         """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
         child_pids = _child_pids()  # before reaping, so that orphans of the first process's exit are never recorded
         exit_codes, has_children = _reap()
-        has_just_ended = self.exit_code is None and self._first_pid in exit_codes
-        if has_just_ended:
+        if self._phase is _Phase.RUNNING:
+            if self._first_pid not in exit_codes:
+                self._adopted_at = {pid: self._adopted_at.get(pid, _now()) for pid in child_pids}
+                return True
             self.exit_code = exit_codes[self._first_pid]
-        if self.exit_code is None:
-            self._adopted_at = {pid: self._adopted_at.get(pid, _now()) for pid in child_pids}
-            return True
 
         if not has_children or self._are_only_daemons_left():
             return False
-        if has_just_ended:
-            _report(self._channel, FIRST_ENDED)
-        if self._handle_orphans_at is not None and self._handle_orphans_at <= _now():
+
+        if self._phase is _Phase.RUNNING:
+            self._phase = _Phase.COLLECTING_SIGNALS
+            _report(self._channel, Event.FIRST_ENDED)
+        elif self._phase is _Phase.SETTLING and self._settling_ends_at <= _now():
+            self._phase = _Phase.HANDLING_ORPHANS
+
+        if self._phase is _Phase.HANDLING_ORPHANS:
             if self._must_stop_orphans:
                 self._stop_orphans()
             else:
@@ -269,19 +303,19 @@ class _Job:
     def _belongs_to_job(self, process: _Process) -> bool:
         """Return whether `process` must end before the job does. Otherwise it is a daemon that is left running."""
         assert self.exit_code is not None, "the end of the first process decides"
-        if process.session in self._sessions:
+        if process.session in self._job_sessions:
             return True
         if not self._died_of_signal:
             return False
         fatal_signal = -self.exit_code
-        return process.session not in self._detached_sessions.get(fatal_signal, ())
+        return process.session not in self._spared_sessions.get(fatal_signal, ())
 
     def _sessions_before_signal(self, *, was_sent_to_group: bool) -> set[int]:
-        """Return the sessions of the children that this process had before the signal that it has just learned of."""
-        if self.exit_code is None and not was_sent_to_group:
+        """Return the sessions of the supervisor's children, as they were before the signal that is being forwarded."""
+        if self._phase is _Phase.RUNNING and not was_sent_to_group:
             return {child.session for child in _children()}
         # The job got the signal before this process learned of it, so the newest orphans may have lost their parents
-        # to that signal.
+        # to that signal. Leave those orphans out.
         pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
         return {child.session for child in _look_up(pids)}
 
@@ -291,15 +325,18 @@ class _Job:
         An orphan that forks and exits during the search is not missed, since it has not been reaped yet.
         """
         is_waiting = bool(self._announced_action) and not self._must_stop_orphans
-        if is_waiting:  # this wait can take hours, and a search reads all of /proc
-            known = _look_up([orphan.pid for orphan in self._orphans])
-            if any(self._belongs_to_job(orphan) and orphan.parent == os.getpid() for orphan in known):
+        if is_waiting:
+            # The wait can take hours, and a search reads all of /proc. So skip it while a known orphan remains.
+            known_orphans = _look_up([orphan.pid for orphan in self._orphans])
+            if any(self._belongs_to_job(orphan) and orphan.parent == os.getpid() for orphan in known_orphans):
                 return False
         children = _children()
         self._orphans = [child for child in children if self._belongs_to_job(child)]
-        return bool(children) and not self._orphans  # /proc may hide the processes of other users
+        # The caller knows that a child exists. If none is listed, /proc hides it as another user's process.
+        return bool(children) and not self._orphans
 
     def _stop_orphans(self) -> None:
+        """Send SIGTERM to each orphan that has not been told to stop, or SIGKILL to all after the grace period."""
         if self._kill_at is None:
             self._kill_at = _now() + self._grace_s
         is_overdue = self._kill_at <= _now()
@@ -311,10 +348,10 @@ class _Job:
         for orphan in self._orphans:
             if is_overdue:
                 _signal(orphan.pid, signal.SIGKILL)
-            elif orphan.pid not in self._stopping:
-                self._stopping.add(orphan.pid)
+            elif orphan.pid not in self._stopping_pids:
+                self._stopping_pids.add(orphan.pid)
                 _signal(orphan.pid, signal.SIGTERM)
-                _signal(orphan.pid, signal.SIGCONT)
+                _signal(orphan.pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM
 
     def _announce(self, action: str) -> None:
         """Tell the user what is being done with the orphans, once for each action."""
@@ -324,11 +361,16 @@ class _Job:
         names = ", ".join(f"{orphan.name} (pid {orphan.pid})" for orphan in self._orphans[:_LISTED_ORPHANS_MAX])
         if len(self._orphans) > _LISTED_ORPHANS_MAX:
             names += f" and {len(self._orphans) - _LISTED_ORPHANS_MAX} more"
-        _report(self._channel, WARNING, text=f"the command has ended; {action} the processes that it left: {names}")
+        _report(
+            self._channel, Event.WARNING, text=f"the command has ended; {action} the processes that it left: {names}"
+        )
 
 
 def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: float) -> _Job:
-    """Start the command in this process's group. Then leave the group, to escape a SIGSTOP or SIGKILL for the job."""
+    """Start the command in the process group of `kv-client`, with the signals in `blocked` blocked.
+
+    The supervisor then leaves that group, so that a SIGSTOP or SIGKILL for the group does not reach it.
+    """
     adopt_orphans(is_enabled=True)
     gate, gate_opener = os.pipe()
     child = os.fork()
@@ -339,7 +381,7 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
             restore_signals()
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             error_number = execute([os.fsencode(argument) for argument in command])
-            _report(channel, NOT_STARTED, error_number)
+            _report(channel, Event.NOT_STARTED, error_number)
         finally:
             os._exit(1)
 
@@ -347,7 +389,7 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
     os.setsid()
     for number in signal.sigpending():  # sent to the job, perhaps before the child existed
         os.kill(child, number)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler wakes up `_supervise`
     os.close(gate_opener)
     return job
 
@@ -378,13 +420,13 @@ def restore_locale(pid: int) -> None:
                 os.putenv(*variable.split(b"=", 1))
 
 
-def _report(channel: int, event: int, value: int = 0, *, text: str = "") -> None:
+def _report(channel: int, event: Event, value: int = 0, *, text: str = "") -> None:
     with suppress(ConnectionError, BlockingIOError):  # `kv-client` is dead or suspended
         os.write(channel, REPORT.pack(event, value, text.encode()))
 
 
 def _receive(channel: int) -> bytes:
-    """Return the next message, or nothing if `kv-client` is dead."""
+    """Return the next message, or empty bytes if `kv-client` is dead."""
     try:
         return os.read(channel, DEADLINE.size)
     except ConnectionResetError:
@@ -395,7 +437,7 @@ def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
     """Pass on signals until the job ends or must be cut short.
 
     Returns:
-        None if the job has ended. Otherwise, the time at which it should have been sent SIGTERM.
+        None if the job has ended. Otherwise, the time at which SIGTERM became due.
     """
     wakeups, wakeup_sender = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(wakeup_sender, warn_on_full_buffer=False)
@@ -417,36 +459,39 @@ def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
                 return min(stop_at, _now())
             if len(message) == DEADLINE.size:
                 (stop_at,) = DEADLINE.unpack(message)
-            elif message[0] == signal.SIGCHLD:
-                job.on_signals_forwarded()
+                continue
+            number, was_sent_to_group = SIGNAL.unpack(message)
+            if number == END_OF_SIGNALS:
+                job.on_end_of_signals()
             else:
-                job.forward(message[0], was_sent_to_group=bool(message[1]))
+                job.forward(number, was_sent_to_group=was_sent_to_group)
     return None
 
 
 def _main() -> None:
-    channel = int(sys.argv[1])
-    notice_s = float(sys.argv[2])
-    grace_s = float(sys.argv[3])
-    blocked = [int(number) for number in sys.argv[4].split()]
+    channel = int(sys.argv[1])  # the descriptor of the socket to `kv-client`
+    notice_s = float(sys.argv[2])  # between SIGTERM and SIGKILL at the deadline
+    grace_s = float(sys.argv[3])  # between SIGTERM and SIGKILL for orphans that are stopped before the deadline
+    blocked = [int(number) for number in sys.argv[4].split()]  # the signal mask that the command starts with
+    command = sys.argv[5:]
 
     message = _receive(channel)
-    stop_at = DEADLINE.unpack(message)[0] if message else 0.0
+    stop_at = DEADLINE.unpack(message)[0] if message else 0.0  # already past, if `kv-client` is dead
     if stop_at <= _now():
-        _report(channel, CUT_SHORT)
+        _report(channel, Event.CUT_SHORT)
         return
 
     os.set_inheritable(channel, False)
     os.set_blocking(channel, False)
     restore_locale(os.getppid())
-    job = _start(channel, sys.argv[5:], blocked=blocked, grace_s=grace_s)
+    job = _start(channel, command, blocked=blocked, grace_s=grace_s)
     due_at = _supervise(job, channel, stop_at)
     if due_at is None:
         assert job.exit_code is not None, "the first process is one of the children"
-        _report(channel, EXITED, job.exit_code)
+        _report(channel, Event.EXITED, job.exit_code)
     else:
         stop_descendants(due_at + notice_s - _now())
-        _report(channel, CUT_SHORT)
+        _report(channel, Event.CUT_SHORT)
 
 
 if __name__ == "__main__":

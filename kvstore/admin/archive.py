@@ -1,9 +1,19 @@
-"""The format of an archive, and restoring from one. `kvstore.admin.archiver` writes it.
+"""Defines the format of an archive, and restores from an archive. `kvstore.admin.archiver` writes archives.
 
 An archive has *bases*, which are ordinary backups, and *segments*, which hold the decided values of consecutive slots.
 Applying is deterministic, so replaying segments on a base rebuilds the whole state. These files never change, and their
 names are the only index. The *manifest*, `archive.json`, names the cluster and the current archiver, and records how
 much of the log has been copied.
+
+A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the numbers shortened:
+
+    100-100-40-T1.base    the state before slot 100, at revision 40
+    100-130-55-T2.log     slots 100 to 129, which lead to revision 55
+    130-170-90-T3.log     slots 130 to 169, which lead to revision 90
+
+A base and the unbroken chain of segments after it form a *span*. This span can restore revisions 40 to 90. `Planner`
+chooses the files for a restore, and `Archive` reads and replays them. In both, the argument `to` is the moment to
+restore: a revision, a time, or None for the latest state.
 """
 
 import hashlib
@@ -42,20 +52,22 @@ from kvstore.state.unlogged import NOTHING_UNLOGGED
 
 MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
-_DIGEST_BYTES: Final = 32
-_GARBAGE_ROWS: Final = 10_000
+_DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
+_GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
 
 
 class Manifest(NamedTuple):
     """The contents of `archive.json`, which the archiver rewrites every second."""
 
     cluster_id: int = 0
-    owner: str = ""  # the archiver; empty after a clean exit
+    owner: str = ""  # the id of the archiver that writes the archive; empty after a clean exit
     renewals: int = 0  # counts the rewrites, so that the manifest changes even while the cluster is idle
     end: int = 0  # all slots below this were written, which reveals the loss of the newest segments
-    time_ms: int = 0  # when the cluster was last seen to have no later slot
-    foreign: str = ""  # the names of intact files from another history; recognizing them takes the running cluster
-    drill_ms: int = 0  # the time of the state that the last successful drill restored
+    time_ms: int = 0  # the last time at which the archive was seen to hold the cluster's whole log
+    # The names of intact files from another history, separated by spaces. The archiver records them, because only a
+    # comparison with the running cluster reveals them.
+    foreign: str = ""
+    drill_ms: int = 0  # the time of the state that the last successful drill (trial restore) produced
 
     @classmethod
     def read(cls, location: Location) -> "Manifest | None":
@@ -81,11 +93,13 @@ def describe_lost_manifest(location: Location) -> str:
 
 
 class File(NamedTuple):
-    """A file with the slots in [`first`, `end`), after which the store had at least `revision`.
+    """The parsed name of a file that holds the slots in [`first`, `end`).
 
-    `kind` is "base", "log" for a segment, or "start". A *start* marks where the archiver began to follow the log, at
-    first or after a gap. Bases and starts have `first == end`. `time_ms` is on the cluster's clock, and no timestamp in
-    the file is later.
+    `kind` is "base", "log" for a segment, or "start". A *start file* marks where the archiver began to copy the log,
+    either in a new archive or after it had missed slots. Bases and start files have `first == end`.
+
+    After the file's slots, the store's revision was at least `revision`. `time_ms` is on the cluster's clock, and no
+    timestamp in the file is later.
     """
 
     first: int
@@ -112,7 +126,7 @@ class File(NamedTuple):
 
 
 def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
-    """List the bases, segments and starts that begin at `first_slot` or later, by slot. Other files are ignored."""
+    """List the archive's files that begin at `first_slot` or later, by slot. Unrelated files are ignored."""
     files = {}
     after = f"{first_slot:016}" if first_slot else ""
     for name, version in location.versions(after).items():
@@ -124,7 +138,12 @@ def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
 
 
 def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResponse:
-    """Read a segment or a start of a cluster (0 for any), or raise `UnusableBackup` or `StorageUnavailable`."""
+    """Read and verify a segment or a start file.
+
+    Raises:
+        UnusableBackup: If the file is missing, damaged, or not from `cluster_id`. An id of 0 accepts any cluster.
+        StorageUnavailable: If the storage fails.
+    """
     content = location.read(file.name) or b""
     digest = content[-_DIGEST_BYTES:]
     content = content[:-_DIGEST_BYTES]
@@ -137,31 +156,34 @@ def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResp
 
 
 def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
-    """Return the timeline of a page or a segment."""
+    """Return the timeline in a segment or in a node's response. A `Run` is one entry of a timeline."""
     return tuple(Run(run.first_slot, run.digest) for run in page.runs)
 
 
 def check_base_name(location: Location, base: File, *, end: int, revision: int, time_ms: int) -> None:
-    """Raise `UnusableBackup` unless a base's name, which no checksum covers, fits the state in it."""
+    """Raise `UnusableBackup` unless a base's name matches the given values from its contents.
+
+    The check is needed because a base's checksum does not cover its name.
+    """
     if (base.first, base.end, base.revision) != (end, end, revision) or base.time_ms < time_ms:
         raise UnusableBackup(f"{location.describe(base.name)} holds another backup, of revision {revision}")
 
 
 @dataclass(slots=True)
 class Span:
-    """A base and the segments that continue it without a hole, and the later bases among them.
+    """A base and the segments that continue it without a gap.
 
-    `missing` names a lost file that should follow. The span can restore the times from `since_ms` to `until_ms`.
+    The span can restore the times from `since_ms` to `until_ms`.
     """
 
-    files: list[File]
-    missing: str = ""
-    bases: list[File] = field(default_factory=list)
+    files: list[File]  # the first base, followed by the segments
+    missing: str = ""  # an error message if the span ends early because a segment was lost
+    bases: list[File] = field(default_factory=list)  # the first base, and the later bases within the span
     since_ms: int = 0
     until_ms: int = 0
 
     def files_from(self, base: File) -> list[File]:
-        """Return one of `bases`, and the segments after it."""
+        """Return `base`, which must be in `bases`, followed by the segments after it."""
         return [base, *(file for file in self.files[1:] if file.end > base.end)]
 
 
@@ -181,7 +203,8 @@ class Planner:
             last = span.files[-1]
             span.since_ms = min(base.time_ms for base in span.bases)
             span.until_ms = max(span.since_ms, last.time_ms)
-            # An idle cluster adds no segments, so the manifest can extend a span. It may lag, so it never shortens one.
+            # An idle cluster adds no segments, so the manifest's time can extend a span. That time may be out of date,
+            # so it never shortens a span.
             if span.files[0].end <= manifest.end <= last.end:
                 span.until_ms = max(span.until_ms, manifest.time_ms)
 
@@ -193,7 +216,8 @@ class Planner:
             if file.end <= end or file.kind == "base":
                 continue
             if file.first > end:
-                if file.kind == "start" and file.end <= self.bases[-1].end:  # a gap, but a later base follows it
+                # The archiver missed slots here and then saved a new base, so no file has been lost.
+                if file.kind == "start" and file.end <= self.bases[-1].end:
                     return span
                 break
             span.files.append(file)
@@ -231,13 +255,14 @@ class Planner:
 
 
 def _is_after(base: File, to: int | datetime | None) -> bool:
+    """Return whether `base` is newer than the moment `to`, and therefore cannot restore it."""
     if isinstance(to, datetime):
         return base.time_ms > _unix_ms(to)
     return to is not None and base.revision > to
 
 
 def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> list[File]:
-    """Return the first files of `files`, a base and its segments, that reach `to`. Return [] if they end before it."""
+    """Return as many of `files` (a base and its segments) as are needed to reach `to`, or [] if they fall short."""
     if to is None:
         return [] if span.missing else files
     if isinstance(to, datetime):
@@ -249,8 +274,8 @@ def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> l
 
 
 def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]:
-    # Only a replay can find the last file needed, unless `time_ms` is exactly a segment's time, as the times in `spans`
-    # and in error messages are.
+    # If `time_ms` is exactly a segment's time, like the times that are shown to the user, that segment is the last file
+    # needed. Otherwise all files are returned, and the replay finds out where to stop.
     for index, file in reversed(list(enumerate(files))):
         if file.kind == "log" and file.time_ms == time_ms:
             return files[: index + 1]
@@ -260,6 +285,8 @@ def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]
 
 
 class _UnusableFile(AdminError):
+    """A restore failed because of `file`, and may succeed without that file."""
+
     def __init__(self, file: File, cause: Exception) -> None:
         super().__init__(str(cause))
         self.file = file
@@ -276,11 +303,11 @@ class _Unreplayable(AdminError):
 class Archive:
     """An archive to restore from. Its files are listed once, by the constructor. Methods raise `AdminError`.
 
-    A file that cannot be reached is never taken for unusable: that ends the work with `StorageUnavailable`.
+    If the storage is unreachable, methods raise `StorageUnavailable`. They never conclude that a file is unusable.
 
     Args:
         warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
-        end: Disregard the slots from this one on. A file must end there.
+        end: Ignore this slot and all later slots. It must be the `end` of a file.
     """
 
     def __init__(self, location: Location, warn: Warn = lambda _text: None, *, end: int | None = None) -> None:
@@ -300,9 +327,11 @@ class Archive:
         self._ignore_misleading_files(manifest)
 
     def _ignore_misleading_files(self, manifest: Manifest) -> None:
+        """Ignore files that are empty or from another history, and damaged segments whose names look suspicious."""
         location = self._location
         segments = [file for file in self._files if file.kind != "base"]
-        # A segment that does not fit into the chain could mislead the planner by its name alone, so it is read first.
+        # The planner sees only names. So a segment that overlaps another segment, or that goes beyond the manifest's
+        # end, is verified before planning.
         overlapping = set()
         for earlier, later in pairwise(segments):
             if later.first < earlier.end:
@@ -338,8 +367,8 @@ class Archive:
     ) -> tuple[RestoreSummary, File]:
         """Create a data directory with the state at a revision, at a time, or else the latest.
 
-        For a time, that is the state before the first batch with a later stamp. If a file is unusable, the restore
-        begins again without it, for example from an older base. It never settles for another moment.
+        For a time, the replay stops before the first batch with a later stamp. If a file is unusable, the restore
+        begins again without that file, for example from an older base. It never restores a different moment instead.
 
         Args:
             progress: Called with the number of files replayed, and their total.
@@ -353,7 +382,7 @@ class Archive:
             try:
                 files = self.planner().plan(to)
             except AdminError as error:
-                raise refusal or error from None  # the file that was refused may well be intact
+                raise refusal or error from None  # report a refusal first, since the refused base may be intact
             try:
                 return self._build(files, to, data_dir, progress, options), files[-1]
             except _UnusableFile as error:
@@ -392,7 +421,11 @@ class Archive:
             yield tuple(span.files_from(span.bases[-1]))
 
     def _check_history(self, base: File, store: Store) -> None:
-        """Raise `UnusableBackup` if the nearest intact segment is from another history. A base names no cluster."""
+        """Raise `UnusableBackup` if `base`, which is loaded in `store`, is from another history than the segments.
+
+        A base contains no cluster id, so its timeline is compared with the timeline of the nearest intact segment.
+        Segments before the base are tried first.
+        """
         segments = (file for file in self._files if file.kind != "base")
         for file in sorted(segments, key=lambda file: (file.end > base.end, abs(file.end - base.end))):
             try:
@@ -504,7 +537,8 @@ def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> in
     """Apply the next slot, but nothing after `revision`. Return the epoch of the newest configuration."""
     value = decode_value(encoded)
     batch = None
-    if isinstance(value, ClusterConfiguration) and value.epoch > epoch:  # an older one is a no-op
+    # A configuration without a higher epoch is a no-op.
+    if isinstance(value, ClusterConfiguration) and value.epoch > epoch:
         store.apply(store.applied_end, None, configuration=encoded, members=member_set(value))
         return value.epoch
     if isinstance(value, Payload):
@@ -516,7 +550,10 @@ def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> in
 
 
 class _BatchUpTo:
-    """A batch that ends once `store` reaches `revision`. Only applying reveals which entries make a revision."""
+    """A stand-in for a `CommandBatch`, whose entries end as soon as `store` reaches `revision`.
+
+    The batch cannot be cut in advance, because only applying an entry reveals whether it creates a revision.
+    """
 
     def __init__(self, batch: CommandBatch, store: Store, revision: int) -> None:
         self._batch = batch

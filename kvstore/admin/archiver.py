@@ -1,13 +1,16 @@
 """The archiver: copies a cluster's log and periodic backups into an archive (see `kvstore.admin.archive`).
 
-It has three steps, which run in separate threads so that a slow one does not hold up the others:
+An archive holds *bases* (backups), *segments* (pieces of the log) and a *manifest* (its owner and progress). A *page*
+is one response to a read of the cluster's log. Besides slots, a page has the node's current position, time and
+timeline. A page that is read only for those is called `present`.
 
-- `follow` polls the log like any client, so the cluster retains no slots for the archiver. If every node has
-  truncated the next slot to copy, the archive has a *gap*, and copying resumes at the current end of the log.
+The archiver has three steps, which run in separate threads so that a slow step does not hold up the others:
+
+- `follow` polls the log like any client, so the cluster retains no slots for the archiver. If every node has truncated
+  the next slot to copy, the archive has a *gap*, and copying resumes at the current end of the log.
 - `reconcile` lists the archive, reads back the files that are new or changed, compares them with the cluster's history,
-  and asks `Planner` what they can restore. The metrics and all decisions come from the resulting `Report` (Honest
-  reports). The archiver remembers only how far it has written. That tells it which files must exist, but even those
-  count only once they have been read back.
+  and asks `Planner` what they can restore. The metrics and all decisions come from the resulting `Report`. A file thus
+  counts as archived only once it has been read back, even if this archiver wrote it.
 - `maintain` runs the jobs that the report lists as due: a new base, pruning, or a *drill*, which is a trial restore.
 
 Only one archiver runs on an archive. A new archiver takes over once the manifest has stopped changing, and an archiver
@@ -55,12 +58,16 @@ from kvstore.system.threads import start_in_own_thread
 
 logger = logging.getLogger(__name__)
 
-_SEGMENT_BYTES: Final = 8 << 20
+_SEGMENT_BYTES: Final = 8 << 20  # a segment ends with the page that reaches this size
 _PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's position
+
+# The bounds of the pause between two reconciliations.
 _RECONCILE_MIN_S = 5.0
 _RECONCILE_MAX_S = 60.0
+# The bounds of the exponential backoff for a job that stays due.
 _RETRY_MIN_S = 5.0
 _RETRY_MAX_S = 900.0
+
 _CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
 _RELEASE_WAIT_S: Final = 2.0  # how long an archiver that must stop waits for the storage
 _RECENT_SLOTS: Final = (1_000, 30_000)  # `_find_tip` lists the files of this many recent slots before it lists all
@@ -69,7 +76,7 @@ _RECENT_SLOTS: Final = (1_000, 30_000)  # `_find_tip` lists the files of this ma
 class Report(NamedTuple):
     """The result of a reconciliation. After a failure, the default `Report()` says that nothing can be restored."""
 
-    span: Span | None = None  # the newest span among the files that have been read back
+    span: Span | None = None  # the newest unbroken chain of files that have been read back
     is_whole: bool = False  # whether `span` reaches the last slot that was copied
     gap_count: int = 0
     problems: tuple[str, ...] = ()
@@ -83,7 +90,7 @@ class _Verdict(NamedTuple):
 
     version: Version | None
     problem: str = ""
-    is_foreign: bool = False
+    is_foreign: bool = False  # whether the file is intact, but from another history
 
 
 class _Tip(NamedTuple):
@@ -132,13 +139,17 @@ class Archiver(Collector):
         self._keep_ms = keep_s * 1000
         self._drill_interval_ms = drill_interval_s * 1000
         self._jobs = {"base": self._take_base, "prune": self._prune, "drill": self._drill}
-        self._manifest = Manifest()
-        self._claimed_at_renewal = 0
+
+        # Ownership of the archive.
+        self._manifest = Manifest()  # as this archiver last wrote it, or tried to
+        self._claimed_at_renewal = 0  # the manifest's `renewals` when this archiver became the owner
         self._manifest_lock = Lock()
         self._is_stopping = False
-        self._tip: _Tip | None = None
+
+        # The state of the three steps.
+        self._tip: _Tip | None = None  # None while the archive has no intact segment or start file
         self._verdicts: dict[File, _Verdict] = {}
-        self._reconcile_at = -inf
+        self._reconcile_at = -inf  # when the next reconciliation is due, on `clock`; -inf for at once
         self._reconcile_lock = Lock()
         self._retries: dict[str, tuple[float, float]] = {}  # by job: the earliest next attempt, and the wait after it
         self.report = Report()
@@ -187,6 +198,7 @@ class Archiver(Collector):
 
     def _run_until(self, stop: Event) -> None:
         def attempt(step: Callable[[], object]) -> object:
+            """Return the result of `step`. After a temporary failure, return True, so that the loop waits."""
             try:
                 return step()
             except (KvError, StorageUnavailable, OSError) as error:
@@ -196,6 +208,7 @@ class Archiver(Collector):
         running: dict[object, Future[object]] = {}
 
         def run_in_background(step: Callable[[], object], *, is_due: bool) -> None:
+            """Start `step` in a thread if it is due, unless it is still running."""
             if step in running and running[step].done():
                 running.pop(step).result()  # raises an error that `attempt` does not retry
             if is_due and step not in running:
@@ -260,7 +273,8 @@ class Archiver(Collector):
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
         """Return the newest intact segment or start file, or None if there is none.
 
-        Recent files are listed first: while days of files were being listed, the cluster could truncate its log.
+        Recent files are listed first. Listing a large archive is slow, and meanwhile the cluster could truncate the
+        slots that must be copied next.
         """
         recent_slots = {max(manifest.end - count, 0) for count in _RECENT_SLOTS}
         for first_slot in sorted(recent_slots | {0}, reverse=True):
@@ -292,7 +306,7 @@ class Archiver(Collector):
     def _renew(self, **changes: Any) -> None:
         """Write the manifest with `changes`, or raise `AdminError` if another archiver or cluster has the archive.
 
-        If the stored manifest is not the one last written, other files may be lost too, so a reconciliation is due.
+        If the stored manifest differs from the last write, other files may be lost too, so a reconciliation is due.
         """
         with self._manifest_lock:
             last = self._manifest
@@ -316,6 +330,7 @@ class Archiver(Collector):
             raise AdminError(f"{self._location.url} archives cluster {archived:x}, not {actual:x}; use another URL")
 
     def _check_running(self, *_progress: int) -> None:
+        """Raise `AdminError` if the archiver is stopping. This also serves as a progress callback."""
         if self._is_stopping:
             raise AdminError("the archiver is stopping")
 
@@ -404,7 +419,7 @@ class Archiver(Collector):
         """Find out what the archive can restore and what is due, log new problems, and publish that as `report`."""
         with self._reconcile_lock:
             began = self._clock()
-            self._reconcile_at = inf
+            self._reconcile_at = inf  # `follow` may lower this meanwhile, to ask for another reconciliation
             report = Report()  # published if the survey fails
             wait_s = _RECONCILE_MIN_S
             try:
@@ -427,6 +442,7 @@ class Archiver(Collector):
             return report
 
     def _survey(self) -> Report:
+        """List and verify the archive's files, and build a report from them."""
         # The order of these reads matters: the listing must include every file that the manifest implies, and `present`
         # must be at least as new as every listed file.
         written_end = self._manifest.end
@@ -456,7 +472,7 @@ class Archiver(Collector):
     def _report_coverage(
         self, listed: list[File], verdicts: dict[File, _Verdict], manifest: Manifest, *, now_ms: int
     ) -> Report:
-        """Return what the listed files can restore, and what is wrong with them."""
+        """Report which period the listed files can restore, and which files are damaged or missing."""
         problems = {file: f"{verdict.problem}; ignoring it" for file, verdict in verdicts.items() if verdict.problem}
         # Files beyond `manifest.end` were written during the listing, or are bases ahead of the copied log.
         usable = [file for file in listed if file not in problems and file.end <= manifest.end]
@@ -489,15 +505,15 @@ class Archiver(Collector):
     def _read_back(
         self, versions: dict[File, Version], present: LogReadResponse, manifest: Manifest
     ) -> dict[File, _Verdict]:
-        """Read the files that are new or changed, newest first, and return the verdicts on all that have been read.
+        """Verify the files that are new or changed, newest first. Return the verdicts on all files read so far.
 
         Each call reads one intact base further into the past than the previous call, so that a starting archiver can
         report without reading the whole archive.
         """
         verdicts = {
-            file: known
-            for file, known in self._verdicts.items()
-            if file in versions and known.version == versions[file]
+            file: verdict
+            for file, verdict in self._verdicts.items()
+            if file in versions and verdict.version == versions[file]
         }
         self._verdicts = verdicts  # so that what has been read is kept if the storage fails halfway
         oldest_read_end = min((base.end for base in _intact_bases(verdicts)), default=inf)
@@ -547,22 +563,22 @@ class Archiver(Collector):
     def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:
         """Return the newest base that is at least `keep_s` old, or None if there is none.
 
-        The base must be that old both by the cluster's clock and by the sum of the steps in time between later bases. A
-        clock that jumps makes one step look long. Each step therefore counts for at most `base_interval_s`, and the
-        longest step does not count at all.
+        A jump of the cluster's clock must not make bases expire early. So the base must be old enough by two measures:
+        by the clock, and by the sum of the intervals between it and the successive later bases. A jump makes one
+        interval look long. Each interval therefore counts for at most `base_interval_s`, and the longest is left out.
         """
         limit_ms = self._base_interval_ms
         age_ms = 0.0
         longest_ms = 0.0
         for later, base in pairwise([*bases[-1:], *reversed(bases)]):
-            step_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
-            age_ms += step_ms
-            longest_ms = max(longest_ms, step_ms)
+            interval_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
+            age_ms += interval_ms
+            longest_ms = max(longest_ms, interval_ms)
             if min(age_ms - longest_ms, now_ms - base.time_ms) >= self._keep_ms:
                 return base
         return None
 
-    # Doing what is due
+    # Running the jobs
 
     def maintain(self) -> set[str]:
         """Run the jobs that are due, reconcile after each, and return the names of those that failed.
@@ -604,7 +620,7 @@ class Archiver(Collector):
             raise UnusableBackup(verdict.problem)
 
         for file in report.expired:
-            # Delete bases first, oldest first, so that a crash leaves none without its segments.
+            # Delete the bases first, oldest first, so that a crash never leaves a base without its segments.
             if file.kind == "base":
                 self._delete(file)
         segments = (file for file in report.expired if file.kind != "base")
@@ -615,6 +631,7 @@ class Archiver(Collector):
         self._location.delete(file.name)
 
     def _drill(self) -> None:
+        """Restore the archive into a temporary directory, and compare the state hash with the cluster's."""
         tip = self._tip
         if tip is None or tip.file.end != tip.page.applied_end:
             raise AdminError("the archiver has not caught up with the cluster")
@@ -645,7 +662,7 @@ def _base_and_later_segments(base: File, files: Iterable[File]) -> list[File]:
 
 
 def _files_before(base: File, files: Collection[File]) -> list[File]:
-    """Return the files that a base makes needless."""
+    """Return the older bases and segments, which a restore from `base` does not need."""
     bases = [file for file in files if file.kind == "base" and file < base]
     segments = [file for file in files if file.kind != "base" and file.end < base.end]
     return bases + segments
@@ -656,6 +673,6 @@ def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> b
 
     If the archive or the cluster has no run for slot `end - 1`, it is enough that the cluster has applied that slot.
     """
-    ours = last_run_below(runs, end)
-    theirs = last_run_below(runs_of(present), end)
-    return end <= present.applied_end and (ours is None or theirs is None or ours == theirs)
+    archived_run = last_run_below(runs, end)
+    cluster_run = last_run_below(runs_of(present), end)
+    return end <= present.applied_end and (archived_run is None or cluster_run is None or archived_run == cluster_run)

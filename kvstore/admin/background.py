@@ -1,4 +1,7 @@
-"""Requests to storage that run ahead of their use, on threads that never keep an interrupted command from exiting."""
+"""Runs storage requests concurrently, ahead of the code that uses their results.
+
+The requests run on daemon threads, so that a hanging request cannot keep an interrupted command from exiting.
+"""
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable

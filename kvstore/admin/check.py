@@ -1,7 +1,8 @@
 """Read-only verification of a data directory or a backup, for `kv-admin check`.
 
-The log is verified on a copy, because opening the original would checkpoint it, even if it is corrupt. A copy taken
-during a checkpoint can be inconsistent, so a failed verification is retried while the node is running.
+The acceptor log is verified on a copy, because SQLite would checkpoint the original, and thus change it even if it is
+corrupt. A running node may checkpoint while the files are copied, which can make the copy inconsistent. In that case
+verification fails, so it is retried on a new copy as long as the node is running.
 """
 
 import itertools
@@ -69,7 +70,7 @@ def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _byte
 
     Raises:
         UnusableBackup: If the file is missing, damaged or not a backup.
-        AdminError: If there is no verdict: the file is unreadable, $TMPDIR is full, or it needs a newer release.
+        AdminError: If the check is impossible: the file is unreadable or needs a newer release, or $TMPDIR is full.
     """
     if not backup.exists():
         raise UnusableBackup(f"{backup} does not exist")
@@ -112,6 +113,7 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
 
 
 def _copy_log(data_dir: Path, copy: Path) -> None:
+    """Copy the files of the acceptor log into the new directory `copy`."""
     copy.mkdir()
     for name in _LOG_FILES:
         original = data_dir / name
@@ -143,14 +145,14 @@ def check_log(data_dir: Path) -> CheckResult:
         return CheckResult(name="acceptor log", ok=True, detail="none yet; the first start after a restore creates it")
     try:
         with open_verified_log(data_dir) as (connection, meta):
-            count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
+            count, last_sequence = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
     except (AdminError, StorageError) as error:
         return CheckResult(name="acceptor log", ok=False, detail=str(error))
     identity = meta.identity
     return CheckResult(
         name="acceptor log",
         ok=True,
-        detail=f"node {identity.node_id}, {count} records up to {last or meta.truncated_prefix.sequence}, "
+        detail=f"node {identity.node_id}, {count} records up to {last_sequence or meta.truncated_prefix.sequence}, "
         f"slots from {meta.truncated_prefix.first_slot}: checksums, hash chain and high-water mark verified",
     )
 
@@ -214,6 +216,7 @@ def check_state(
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | StorageError:
+    """Verify the log in the directory `copy`, and return its metadata or the error. Errors name `data_dir`."""
     try:
         with closing(sqlite3.connect(copy / "acceptor.db", isolation_level=None)) as connection:
             mark = read_mark(copy / "high-water")
@@ -235,6 +238,7 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
 
 
 def _is_running(data_dir: Path) -> bool:
+    """Return whether the process named in the directory's lock file exists."""
     lock = data_dir / "lock"
     if not lock.exists():
         return False

@@ -1,6 +1,9 @@
 """`kv-admin doctor`: checks a running cluster through the status, member list and metrics of its nodes.
 
-None of these contain keys, values or secrets. The metrics about callers name users and hosts, and are dropped.
+`examine` collects a `NodeReport` for each node, and `diagnose` turns the reports into findings.
+
+The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The metrics
+about callers name users and hosts, and are therefore dropped.
 """
 
 import time
@@ -24,10 +27,11 @@ from kvstore.acceptor_log.space import VOLUME_ADVICE, advised_volume_bytes
 from kvstore.replica.leadership.health import judge
 from kvstore.replica.leadership.member_state import Impairment
 
+# The thresholds beyond which a problem is reported.
 _SYNC_MEAN_MAX_S: Final = 0.05
 _QUOTA_FRACTION_MAX: Final = 0.8
-_VOLUME_FRACTION_MIN: Final = 0.9  # the metrics leave out the WAL and what the file system keeps for itself
-_EXPIRY_MIN_S: Final = 30 * 86400
+_VOLUME_FRACTION_MIN: Final = 0.9  # of the advised size; the metrics omit the WAL and file system overhead
+_EXPIRY_MIN_S: Final = 30 * 86400  # the remaining life of a certificate
 _CLOCK_OFFSET_MAX_S: Final = 1.0
 
 
@@ -36,14 +40,15 @@ class Finding(NamedTuple):
 
     problem: str
     remedy: str
-    is_about_space: bool = False
+    is_about_space: bool = False  # whether a list of the largest prefixes would help
 
 
 @dataclass(slots=True)
 class NodeReport:
     """The status and metrics of one endpoint.
 
-    `clock_offset_s` is the smallest offset of the node's clock from this machine's that explains the time it reported.
+    `clock_offset_s` is how far the node's clock is at least ahead of this machine's clock, or behind if negative.
+    `member_id` and `leader` are 0 if unknown.
     """
 
     endpoint: str
@@ -79,7 +84,7 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     try:
         with opener.open(f"{scheme}://{status.endpoint}/metrics", timeout=timeout_s) as response:
             families = list(text_string_to_metric_families(response.read().decode()))
-    except BadStatusLine:  # the client has found the client port by itself, which plain HTTP cannot do
+    except BadStatusLine:  # `Client` can find the client port from a peer port, but plain HTTP cannot
         report.error = "cannot read /metrics: no HTTP response; this may be a peer port, not a client port"
         return report
     except (OSError, HTTPException, ValueError) as error:
@@ -116,9 +121,11 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
 def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     voters = [member for member in members if member.role in ("leader", "voter")]
     not_voting = {node.member_id for node in nodes if not judge(node.impairments).votes}
-    working = [voter for voter in voters if voter.is_reachable is not False and voter.member_id not in not_voting]
+    working_voters = [
+        voter for voter in voters if voter.is_reachable is not False and voter.member_id not in not_voting
+    ]
     quorum_size = len(voters) // 2 + 1
-    if voters and len(working) <= quorum_size:
+    if voters and len(working_voters) <= quorum_size:
         yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
     for member in members:
         if member.is_reachable is False:
@@ -145,10 +152,11 @@ def _settings_by_flag(nodes: Sequence[NodeReport]) -> dict[str, dict[int, str]]:
 
 
 def _check_peer_tls(nodes: Sequence[NodeReport], modes: dict[int, str]) -> Iterator[Finding]:
-    optional = {node: mode for node, mode in modes.items() if mode in ("allow", "prefer")}
-    if optional:
+    """Find unauthenticated peer connections. `modes` has the value of `--peer-tls-mode` by node id."""
+    lenient_modes = {node: mode for node, mode in modes.items() if mode in ("allow", "prefer")}
+    if lenient_modes:
         yield Finding(
-            f"peers are not authenticated: --peer-tls-mode is {_list_by_node(optional)}",
+            f"peers are not authenticated: --peer-tls-mode is {_list_by_node(lenient_modes)}",
             "move all nodes to prefer, and then to require",
         )
     is_plaintext = "off" in modes.values()
@@ -173,7 +181,10 @@ def describe_largest_prefixes(client: Client) -> str:
 
 
 def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
-    """Compare the nodes that are at the same slot. A quiet cluster may take months to reach its own next check."""
+    """Compare the state hashes of nodes that are at the same slot.
+
+    The nodes also compare hashes themselves, but a quiet cluster may take months to reach its next comparison.
+    """
     by_slot: dict[int, dict[int, str]] = defaultdict(dict)
     for node in nodes:
         if state_hash := int(node.value("kvstore_state_hash")):
@@ -189,7 +200,7 @@ def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
 
 
 def _is_endpoint_of(member: Member, node: NodeReport) -> bool:
-    """Compare the ids, or the addresses if the endpoint did not tell its id."""
+    """Return whether `node` is the report on `member`: by id, or by address if the node reported no id."""
     if node.member_id:
         return node.member_id == member.member_id
     return any(url.endswith(f"//{node.endpoint}") for url in member.client_urls)
@@ -248,7 +259,7 @@ def _diagnose_alarms_and_certificates(node: NodeReport) -> Iterator[Finding]:
 
 
 def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:
-    """Find a volume that is nearly full, or too small for what the store holds.
+    """Find a volume that is nearly full, or too small for the data in the store.
 
     The volume is not compared with the quota, because most stores stay far below their quota.
     """

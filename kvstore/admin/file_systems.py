@@ -1,4 +1,9 @@
-"""`Directory`, the interface to backup storage, implemented for fsspec and local disks. See also `kvstore.admin.s3`."""
+"""`Directory`, the interface to backup storage, and its implementations for fsspec and local disks.
+
+`kvstore.admin.s3` has a third implementation. The caller is `kvstore.admin.object_store.Location`. It passes a `retry`
+function to every method, so that the caller decides when to retry, and the implementation decides which part of an
+operation is repeated.
+"""
 
 import os
 import secrets
@@ -30,10 +35,16 @@ class Retry(Protocol):
 
 
 class Directory(Protocol):
-    """Files under one path or URL. Methods raise their library's errors, and FileNotFoundError for what is missing."""
+    """The files under one path or URL.
+
+    Methods raise `FileNotFoundError` for a missing file or directory, and otherwise the storage library's own errors.
+    """
 
     def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, int, str]]:
-        """Yield the name, the size and a tag of the contents of each file whose name sorts after `after`."""
+        """Yield the name, size in bytes and tag of each file whose name sorts after `after`.
+
+        A *tag* is a string that changes when the file is written, such as an ETag.
+        """
 
     def exists(self, retry: Retry) -> bool:
         """Return whether this is a directory, or a prefix of objects."""
@@ -70,7 +81,7 @@ class FsspecDirectory:
         return list(self._file_system.ls(self._root, detail=True))
 
     def exists(self, retry: Retry) -> bool:
-        """Ask for the type, since fsspec's `isdir` would answer False for a storage that is unreachable."""
+        """Return whether the root is a directory. Unlike fsspec's `isdir`, raise if the storage is unreachable."""
         return bool(retry(partial(self._file_system.info, self._root))["type"] == "directory")
 
     def read(self, retry: Retry, name: str) -> bytes:
@@ -99,20 +110,20 @@ class LocalDirectory(FsspecDirectory):
     """A `Directory` on this machine."""
 
     def _list(self) -> list[dict[str, Any]]:
-        found = []
+        entries = []
         for path in self._file_system.ls(self._root, detail=False):
             with suppress(FileNotFoundError):  # older versions of fsspec give up if a file vanishes meanwhile
-                found.append(self._file_system.info(path))
-        return found
+                entries.append(self._file_system.info(path))
+        return entries
 
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:  # noqa: ARG002
-        """Check that the file is readable. It needs no copy."""
+        """Check that the file is readable, and return its own path. A local file needs no copy."""
         path = Path(self._root, name)
         path.open("rb").close()
         return path
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:  # noqa: ARG002
-        """Write a private `.part` file, sync it and rename it, none of which fsspec does."""
+        """Write a private `.part` file, sync it and rename it. A write by fsspec is neither atomic nor durable."""
         path = Path(self._root, name)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
@@ -132,6 +143,8 @@ class LocalDirectory(FsspecDirectory):
 
 
 class _Callback(fsspec.Callback):  # type: ignore[misc]
+    """Passes fsspec's progress updates to a `Transferred` function."""
+
     def __init__(self, progress: Transferred) -> None:
         super().__init__()
         self._progress = progress

@@ -1,8 +1,10 @@
-"""Conversion of a running etcd into a kvstore backup, using only etcd's client API.
+"""`kv-admin import-etcd`: converts a running etcd into a kvstore backup, using only etcd's client API.
 
-Reading every page at one old revision would fail as soon as etcd compacts it, which Kubernetes does every five minutes.
-Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The
-copy is kept in a temporary SQLite file. As on a running node, only an index of the key names must fit in memory.
+The keys are read in pages into the *copy*, a temporary SQLite file. As on a running node, only an index of the key
+names must fit in memory.
+
+Reading every page at one old revision would fail once etcd compacts that revision, and Kubernetes compacts every five
+minutes. Instead, each page is read at the newest revision, and a watch brings the earlier pages up to date.
 
 A second pass reads all pages again and compares each with the copy, which the watch keeps up to date. The backup is
 built from the copy, and then read back to verify it.
@@ -44,11 +46,11 @@ NOT_IMPORTED: Final = (
 Progress = Callable[[str, int, int], None]
 """Receives the name of the current stage, the number of items done, and their total."""
 
-_ATTEMPTS: Final = 5
+_ATTEMPTS: Final = 5  # copying starts again if etcd compacts events that the watch still needs
 _EVENT_TIMEOUT_S: Final = 60.0
 _PAGE_BYTES: Final = 4 << 20
 _PAGE_KEYS_MAX: Final = 256  # etcd cannot limit a page by size, so this bounds memory when values suddenly grow
-_FIRST_KEY: Final = b"\0"
+_FIRST_KEY: Final = b"\0"  # the smallest possible key
 _COLUMNS: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
 _SCHEMA: Final = """
     PRAGMA journal_mode = OFF;
@@ -115,7 +117,7 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
     users = {user: source.auth.user_roles(user) for user in source.auth.users()}
     try:
         is_enabled = source.auth.status().enabled
-    except Unsupported:  # etcd 3.4 lacks this call; assume that authentication is on if a root user allows it
+    except Unsupported:  # etcd 3.4 lacks this call; assume that authentication is on if the user root has the role root
         is_enabled = ROOT in users.get(ROOT, ())
 
     commands = []
@@ -126,9 +128,9 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
         for permission in source.auth.role_permissions(role):
             grant = {"permType": permission.access.upper(), "key": permission.key, "range_end": permission.range_end}
             commands.append(AuthCommand(role_grant_permission={"name": role, "perm": grant}))
-    for user, granted in users.items():
+    for user, granted_roles in users.items():
         commands.append(AuthCommand(user_add={"name": user}))  # no password matches an empty hash, but one can be set
-        commands += [AuthCommand(user_grant_role={"user": user, "role": role}) for role in granted]
+        commands += [AuthCommand(user_grant_role={"user": user, "role": role}) for role in granted_roles]
     if is_enabled:
         commands.append(AuthCommand(enable={}))
 
@@ -171,7 +173,7 @@ def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[Key
         yield keys, page
 
         pager.advance(page)
-        if end is None:
+        if end is None:  # `page.count` then counts all remaining keys
             total = done + page.count
         done += len(page.kvs)
         progress(stage, done, max(done, total))
@@ -194,6 +196,7 @@ def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None
 
 
 def _compare_page(copy: sqlite3.Connection, keys: KeyRange, page: RangeResult) -> None:
+    """Raise `AdminError` unless `copy` has the same pairs as `page`, which etcd returned for the range `keys`."""
     limit = len(page.kvs) if page.more else len(page.kvs) + 1  # the copy must have no further key in the range
     rows = copy.execute("SELECT * FROM pairs WHERE key >= ? ORDER BY key LIMIT ?", (keys.key, limit)).fetchall()
     rows = [row for row in rows if keys.range_end == NO_END or row[0] < keys.range_end]
@@ -224,18 +227,18 @@ def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -
 def _build_state(
     state_db: Path, copy: sqlite3.Connection, leases: list[Lease], revision: int, progress: Progress
 ) -> int:
-    """Create a state database from `copy`, check that a node would read the same from it, and return the key count."""
-    keys: int = copy.execute("SELECT count(*) FROM pairs").fetchone()[0]
+    """Write `copy` and `leases` to the state database, verify it by reading it back, and return the key count."""
+    key_count: int = copy.execute("SELECT count(*) FROM pairs").fetchone()[0]
 
     def pairs(stage: str) -> Iterator[rpc.KeyValue]:
         for done, row in enumerate(copy.execute("SELECT * FROM pairs ORDER BY mod_revision, key")):
             if done % _PAGE_KEYS_MAX == 0:
-                progress(stage, done, keys)
+                progress(stage, done, key_count)
             yield rpc.KeyValue(**dict(zip(_COLUMNS, row, strict=True)))
 
     def matches_copy(store: Store) -> bool:
         count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
-        if (store.revision, count, store.leases.all()) != (revision, keys, leases):
+        if (store.revision, count, store.leases.all()) != (revision, key_count, leases):
             return False
         return all((pair.key, *store.get(pair.key)) == _row(pair) for pair in pairs("verifying the backup"))
 
@@ -244,7 +247,7 @@ def _build_state(
     with closing(open_state(state_db)) as connection:
         if not matches_copy(Store(connection)):
             raise AdminError("the backup differs from the keys that were copied; check this disk and retry")
-    return keys
+    return key_count
 
 
 def _row(pair: KeyValue | rpc.KeyValue) -> tuple[bytes, bytes, int, int, int, int]:

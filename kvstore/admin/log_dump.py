@@ -69,6 +69,7 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
 
 
 def _format_if_selected(row: LogRow, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
+    """Yield the formatted record if its slot is within the bounds, and otherwise nothing."""
     if row.slot is None or row.value is None:  # a promise, which belongs to no range of slots
         if from_slot is None and to_slot is None:
             yield _format_header(row)
@@ -84,34 +85,34 @@ def _read_rows(log: Path) -> Iterator[LogRow | str]:
 
     Each row has its own query, because `sqlite3` reads ahead and would lose the last good row before an error.
     """
-    last = -1
+    last_sequence = -1  # no row has been read yet
     with closing(sqlite3.connect(log)) as connection:
         while True:
             try:
-                row = _fetch_row(connection, _NEXT, last)
-                if row is not None and row.sequence <= last:
+                row = _fetch_row(connection, _NEXT, last_sequence)
+                if row is not None and row.sequence <= last_sequence:
                     raise sqlite3.DatabaseError(f"record {row.sequence} is out of order")
             except SQLITE_READ_ERRORS as error:
-                position = f"after record {last}" if last >= 0 else "at its start"
+                position = f"after record {last_sequence}" if last_sequence >= 0 else "at its start"
                 yield f"the acceptor log is unreadable {position}: {format_sqlite_error(error)}"
-                row = _find_row_after_corruption(connection, last)
+                row = _find_row_after_corruption(connection, last_sequence)
             if row is None:
                 return
             yield row
-            last = row.sequence
+            last_sequence = row.sequence
 
 
 def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> LogRow | None:
     """Scan backwards from the end for the earliest readable row after sequence `last`."""
-    first = None
+    earliest_row = None
     sequence = _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):
         while row := _fetch_row(connection, _PREVIOUS, sequence):
             if not last < row.sequence < sequence:
                 break
-            first = row
+            earliest_row = row
             sequence = row.sequence
-    return first
+    return earliest_row
 
 
 def _fetch_row(connection: sqlite3.Connection, query: str, sequence: int) -> LogRow | None:
@@ -128,6 +129,7 @@ def _format_header(row: LogRow) -> dict[str, Any]:
 
 
 def _format_corrupt_value(row: LogRow) -> dict[str, Any]:
+    """Format a corrupt record's slot and value. The value is shown as raw data if it cannot be decoded."""
     if row.value is None:
         return {}
     slot = {} if row.slot is None else {"slot": _to_json(row.slot)}
@@ -151,13 +153,14 @@ def _format_payload(data: bytes) -> dict[str, Any]:
     """Decode a batch of the server's commands. A payload from another user of the Paxos library is shown undecoded."""
     with suppress(DecodeError):
         batch = decode_batch(data)
-        # Other bytes may parse too, as unknown fields.
+        # Protobuf may parse unrelated bytes as unknown fields, so look for a field that a real batch has.
         if batch.origin.batch_number or any(entry.WhichOneof("command") for entry in batch.entries):
             return {"commands": [_to_json(entry) for entry in batch.entries]}
     return {"value": _to_json(data)}
 
 
 def _to_json(content: Any) -> Any:
+    """Convert a protobuf value to JSON data. Passwords are redacted, and unprintable bytes become hexadecimal."""
     if isinstance(content, Message):
         fields = {}
         for field, value in content.ListFields():

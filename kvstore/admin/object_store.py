@@ -1,6 +1,8 @@
-"""Files in a local directory or in object storage, through fsspec.
+"""Reads and writes backups and archives, in a local directory or in object storage.
 
-This is the one place that repeats failed requests to object storage.
+`Location` wraps a `kvstore.admin.file_systems.Directory`. It adds retries, translates the storage library's errors, and
+keeps the secrets in a URL out of messages. No other layer retries requests to object storage. `saving_to` and `fetched`
+handle a single backup that the user gives as a path, a URL or `-`.
 """
 
 import errno
@@ -32,25 +34,28 @@ Warn: TypeAlias = Callable[[str], None]
 Progress: TypeAlias = Callable[[str, int, int | None], None]
 """Receives an activity in words, the amount that is done, and the total if it is known."""
 
-PATIENCE_S = 120.0  # how long a request is repeated
-_RETRY_MIN_S = 0.1
+PATIENCE_S = 120.0  # how long a failing request is retried
+_RETRY_MIN_S = 0.1  # the first pause between attempts; it doubles up to the maximum
 _RETRY_MAX_S = 2.0
 _WARNING_INTERVAL_S: Final = 10.0
-# Retrying does not help with these errors. Those of botocore are listed by name, because it is an optional dependency.
+
+# A *refusal* is an error that retrying cannot fix. The errors of botocore are listed by name, because botocore is an
+# optional dependency.
 _REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, NotImplementedError, ImportError)
 _REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
 _REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
+
 # Matches a URL's password, between a colon and an @, and its query.
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
 _WORD: Final = re.compile(r"[^\W_]+")
 
 
 class StorageUnavailable(AdminError):
-    """A file could not be read or written. That says nothing about its contents."""
+    """The storage failed to read or write a file. The file itself may be intact."""
 
 
 class StorageRefused(StorageUnavailable):
-    """The storage answered, with an error that waiting will not end, such as a lack of permission."""
+    """The storage answered with an error that retrying cannot fix, such as a lack of permission."""
 
 
 class Version(NamedTuple):
@@ -69,8 +74,8 @@ class Location:
     Args:
         warn: Called every few seconds while requests are being repeated.
         progress: Called during listings and transfers of large files.
-        is_private: Create a local directory, and refuse one that another user has planted or can change, however the
-            URL spells it. That is checked again at each access, since the directory may have been deleted meanwhile.
+        is_private: If the URL names a local directory, create it, and refuse it if another user created or can change
+            it. The check is repeated at each access, since the directory may have been deleted meanwhile.
 
     Attributes:
         url: The URL for messages, without its secrets.
@@ -102,11 +107,12 @@ class Location:
         self._check_directory()
 
     def _check_directory(self) -> None:
+        """If the directory must be private, create it if necessary, and check that no other user controls it."""
         if self._is_private_directory:
             resolve_directory(Path(self._root), created=[])
 
     def versions(self, after: str = "") -> dict[str, Version]:
-        """List the files whose names sort after `after`. A missing directory has none."""
+        """List the files whose names sort after `after`. A missing directory counts as empty."""
         versions = {}
         with self._errors(""), suppress(FileNotFoundError):
             for name, size_bytes, tag in self._directory.files(partial(self._retry, ""), after=after):
@@ -135,8 +141,8 @@ class Location:
         """Yield a local file with the contents of a backup of any size.
 
         Raises:
-            UnusableBackup: If it is missing.
-            OSError: If there is no room for it.
+            UnusableBackup: If the backup is missing.
+            OSError: If the temporary directory has no room for the download.
         """
         with _temporary_copy(self.describe(name)) as copy:
             path = None
@@ -148,7 +154,7 @@ class Location:
             yield path
 
     def write(self, name: str, content: bytes | Path) -> None:
-        """Create or replace a file. Pass a large one as a path."""
+        """Create or replace a file. Pass large contents as the path of a local file."""
         progress = partial(self._progress, "uploading a backup")
         with self._errors(name):
             self._directory.write(partial(self._retry, name), name, content, progress)
@@ -165,7 +171,11 @@ class Location:
         return [name for name in self.versions() if name.endswith(".part")]
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
-        give_up_at = inf
+        """Call `attempt` with backoff until it succeeds, is refused, or has been failing for `PATIENCE_S`.
+
+        `name` is the file to mention in warnings, or empty for the directory itself.
+        """
+        give_up_at = inf  # set at the first failure
         wait_s = _RETRY_MIN_S
         while True:
             try:
@@ -182,6 +192,7 @@ class Location:
             wait_s = min(2 * wait_s, _RETRY_MAX_S)
 
     def _is_refusal(self, error: Exception) -> bool:
+        """Return whether `error` is final. Errors of a local disk are never retried."""
         if self._is_on_disk or isinstance(error, _REFUSALS):
             return True
         if getattr(error, "errno", None) in _REFUSAL_ERRNOS:
@@ -206,7 +217,7 @@ class Location:
         return f"cannot access {self.describe(name)}: {self._explain(error, name)}"
 
     def _explain(self, error: Exception, name: str = "") -> str:
-        """Describe a library's error. It may quote any part of the URL, so each word of the URL's secrets is masked."""
+        """Describe a library's error, masking each word of the URL's secrets. The error may quote parts of the URL."""
         secrets = "" if is_local(self._url) else " ".join(_SECRET.findall(f"{self._url}/{name}"))
         secret_words = set(_WORD.findall(f"{secrets} {unquote(secrets)}".lower()))
 
@@ -225,6 +236,7 @@ def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str)
 
 
 def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
+    """Return whether `files` is a layer, such as a cache, on top of the local file system."""
     inner = getattr(files, "fs", None) or getattr(files, "sync_fs", None)
     if inner is None:
         return False
@@ -232,7 +244,7 @@ def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
 
 
 def hide_secrets(url: str) -> str:
-    """Return a URL or path for messages, without a password or a query, which may be a signature."""
+    """Mask a URL's password and its query, which may hold a signature. A plain path is returned unchanged."""
     return url if is_local(url) else _SECRET.sub("***", url)
 
 
@@ -283,6 +295,7 @@ def fetched(source: str, warn: Warn, progress: Progress) -> Iterator[Path]:
 
 
 def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
+    """Split the URL of a file into its directory and its name."""
     directory, _, name = url.rpartition("/")
     if "@" in name and hide_secrets(url) != f"{hide_secrets(directory)}/{name}":  # the slash is in the password
         raise AdminError(f"{hide_secrets(url)} must end with a file name")
@@ -291,7 +304,7 @@ def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
 
 @contextmanager
 def _temporary_copy(source: str) -> Iterator[Path]:
-    """Yield a path for a copy of `source`, and name `source` in errors about it."""
+    """Yield a temporary path for a copy of `source`. In an `AdminError`, that path is replaced by `source`."""
     with temporary_file() as path:
         try:
             yield path

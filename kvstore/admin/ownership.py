@@ -17,13 +17,14 @@ def keeping_owner(directory: Path) -> Iterator[None]:
     A directory that does not exist yet goes to the owner of its nearest existing ancestor.
 
     Raises:
-        AdminError: If the path is unusable, or any user could have planted it in order to be given the files.
+        AdminError: If the path is unusable, or if any user could have created it in order to receive the files.
     """
     try:
         top = resolve_directory(directory)
     except OSError as error:
         raise AdminError(f"cannot use {directory}: {error.strerror}") from error
 
+    # If several levels of the path are missing, root will create them all, so start from the highest.
     while not top.parent.exists():
         top = top.parent
     nearest_existing = top if top.exists() else top.parent
@@ -32,17 +33,21 @@ def keeping_owner(directory: Path) -> Iterator[None]:
         yield
         return
 
-    existing = {os.fstat(fd).st_ino for fd in _open_files_of_root(top)}
+    existing_inodes = {os.fstat(fd).st_ino for fd in _open_files_of_root(top)}
     try:
         yield
     finally:
         for fd in _open_files_of_root(top):
-            if os.fstat(fd).st_ino not in existing:
+            if os.fstat(fd).st_ino not in existing_inodes:
                 os.fchown(fd, owner.st_uid, owner.st_gid)
 
 
 def _open_files_of_root(top: Path) -> Iterator[int]:
-    """Yield a descriptor of each directory and file that root owns, but not of links, which the owner could plant."""
+    """Yield a descriptor of each directory and file under `top` that the user root owns.
+
+    Symbolic and hard links are skipped. The directory's owner could create a link to one of root's files elsewhere, in
+    order to be given that file.
+    """
     if not top.exists():
         return
     for _, _, names, directory_fd in os.fwalk(top):

@@ -1,7 +1,7 @@
 """Recovery from quorum loss: turns a surviving node's data directory into a backup, or into a one-node cluster.
 
-The new cluster is a restore of the survivor's own data. It has a new cluster id, so it never talks to old members, and
-its revision jumps ahead, so clients notice that writes may be gone.
+`salvage` writes the backup. `force_new_cluster` also restores that backup in place. The new cluster has a new id, so it
+never talks to the old members. Its revision jumps ahead, so that clients notice that writes may have been lost.
 
 A data directory can be a mount point, which cannot be renamed, so its files are swapped one by one. The new files are
 built in a scratch directory. Renaming that directory to `DataDirectory.staged_new_cluster` is the point of no return:
@@ -38,7 +38,7 @@ from kvstore.state.errors import StateCorrupt, StateUnusable, UnknownCommand
 from kvstore.state.store import Store
 
 _CLUSTER_ID_BYTES: Final = 8
-_ARCHIVE: Final = "old-cluster"
+_ARCHIVE: Final = "old-cluster"  # the subdirectory that receives the old files
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,13 +109,13 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
 
 
 def _replay_log(log: sqlite3.Connection, store: Store) -> int:
-    """Apply the log's last value for each unapplied slot, up to the first gap, and return how many there were.
+    """Apply the log's last value for each unapplied slot, up to the first gap. Return the number of slots applied.
 
     No quorum is left to determine which values were decided, so the result has all the writes that this node
     accepted, including some that may never have been acknowledged.
     """
-    first = store.applied_end
-    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    first_slot = store.applied_end
+    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first_slot,)))
     # A configuration whose epoch is not above the current one is a no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     while (encoded := values.get(store.applied_end)) is not None:
@@ -126,7 +126,7 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
         else:
             batch = decode_batch(value.data) if isinstance(value, Payload) else None
             store.apply(store.applied_end, batch)
-    return store.applied_end - first
+    return store.applied_end - first_slot
 
 
 def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSummary, RestoreSummary], None]) -> None:
@@ -172,29 +172,30 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
 
 def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterConfiguration, ...]) -> None:
     """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
-    memberships = []
-    for old in configurations:
-        member = old.acceptor_id_of(node_id)
-        if member is not None:
-            memberships.append((old, member))
+    memberships = []  # each configuration that includes this node, with the node's acceptor id in it
+    for configuration in configurations:
+        acceptor_id = configuration.acceptor_id_of(node_id)
+        if acceptor_id is not None:
+            memberships.append((configuration, acceptor_id))
     if not memberships:
         raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")
-    old, member = memberships[-1]
+    configuration, acceptor_id = memberships[-1]
 
     with closing(SqliteAcceptorLog.open(directory, node_id=node_id)) as log:
         cluster = ClusterInfo(
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),
             storage_ids={node_id: log.identity.storage_id},
-            peers={node_id: old.addresses[member]},
+            peers={node_id: configuration.addresses[acceptor_id]},
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
         )
         log.store_cluster_info(cluster)
 
 
 def _swap_files(staged: Path, data_dir: Path) -> None:
-    """Archive the old files and move the new ones in.
+    """Move the old files of `data_dir` to `old-cluster-N`, and the new files from `staged` to `data_dir`.
 
-    The archive is moved out of `staged` once it has all old files, so a repeated run never archives the new ones.
+    This can be repeated after a crash. The old files are first collected in a subdirectory of `staged`, which is moved
+    out once it is complete. If that subdirectory is gone, the files in `data_dir` are therefore new files.
     """
     archive = staged / _ARCHIVE
     if archive.exists():

@@ -17,8 +17,8 @@ def reset_acceptor_log(data_dir: Path) -> None:
     meta = try_read_meta(data_dir / "acceptor.db")
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
-        others = [voter for voter in configuration.voters if node_id_of(voter) != meta.identity.node_id]
-        if len(others) < configuration.quorum_size:
+        other_voters = [voter for voter in configuration.voters if node_id_of(voter) != meta.identity.node_id]
+        if len(other_voters) < configuration.quorum_size:
             raise AdminError(
                 f"cannot reset the log in {data_dir}: without this node there is no quorum to admit it again; "
                 "see kv-admin force-new-cluster"
@@ -31,7 +31,7 @@ def delete_state(data_dir: Path, *, is_log_reset: bool = False) -> None:
     """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot.
 
     Raises:
-        AdminError: If `data_dir` has no acceptor log, or one from another timeline that was not reset.
+        AdminError: If `data_dir` has no acceptor log, or if its history has diverged and `is_log_reset` is false.
         StorageError: If the node is running or the directory is unusable.
     """
     require_file(data_dir, "acceptor.db")

@@ -1,7 +1,8 @@
-"""Backup files: writing one, and restoring it into a new data directory.
+"""Writes and verifies backup files, and restores a backup into a new data directory.
 
-A backup is a snapshot (see `kvstore.peers.snapshot.stream`), padded and followed by its SHA-256, as
-`etcdctl snapshot save` downloads it. A copy of a stopped node's `state.db` can be restored too.
+A backup is the file that `etcdctl snapshot save` downloads: a snapshot, padding, and the SHA-256 of both. The snapshot
+is a series of *frames* (see `kvstore.peers.snapshot.stream`). A copy of a stopped node's `state.db` can be restored
+too.
 
 Every node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
 `kvstore.state.restore` explains how the new cluster's first revision is chosen.
@@ -55,7 +56,8 @@ _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's da
 _BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
 _REVISION_MAX: Final = 1 << 62  # the limit for --bump-revision's result; leaves half of int64 for later writes
-_DAMAGE: Final = (InvalidSnapshot, StateUnusable, sqlite3.Error, UnicodeDecodeError)  # SQLite may quote a bad schema
+# The errors that a damaged backup can cause. `UnicodeDecodeError` arises if SQLite's message quotes a corrupt schema.
+_DAMAGE: Final = (InvalidSnapshot, StateUnusable, sqlite3.Error, UnicodeDecodeError)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,16 +66,16 @@ class RestoreSummary:
 
     revision: int
     keys: int
-    sha256_prefix: str  # the first 16 hex digits of the backup's SHA-256
+    sha256_prefix: str  # 16 hex digits of the SHA-256 of the backup or, after a replay, of the revision and state hash
     state_hash: bytes
 
 
 class BackupIdentity(NamedTuple):
     """The point in a cluster's history that a backup holds."""
 
-    progress: Progress
-    runs: tuple[Run, ...]
-    restored_from: str
+    progress: Progress  # the state's counters, such as `applied_end` and the revision
+    runs: tuple[Run, ...]  # the timeline
+    restored_from: str  # identifies the backup from which the cluster itself was restored, if any
 
     def continues(self, older: "BackupIdentity") -> bool:
         """Return whether `older` is known to be an earlier or equal state in this backup's history."""
@@ -112,8 +114,8 @@ def restore(
     Args:
         data_dir: A missing or empty directory, or the root of an empty volume.
         bump_revision: Amount to add to the revision. If None, the new cluster derives its revision from the time of its
-            first start. With a correct clock, that exceeds the old cluster's revisions.
-            Unless it is 0, all history is marked compacted.
+            first start. With a correct clock, that revision exceeds all revisions of the old cluster.
+            Unless `bump_revision` is 0, all history is marked compacted.
         progress: Called with the size in bytes of each copied chunk.
         replay: Applies later slots to the verified backup, and commits them.
 
@@ -128,22 +130,22 @@ def restore(
     if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
         raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
 
-    existed = data_dir.exists()
+    did_directory_exist = data_dir.exists()
     directory = DataDirectory(data_dir)
     scratch = data_dir / f"{_SCRATCH_PREFIX}{secrets.token_hex(8)}"
-    incoming = scratch / "state.db"
+    new_state_db = scratch / "state.db"
     try:
         scratch.mkdir(mode=0o700)
         with backup.open("rb") as source:
-            sha256_prefix = _extract_database(source, incoming, backup, progress)
-        with closing(sqlite3.connect(incoming)) as connection:
+            sha256_prefix = _extract_database(source, new_state_db, backup, progress)
+        with closing(sqlite3.connect(new_state_db)) as connection:
             _refuse_acceptor_log(connection, backup)
             _check_database(connection)
             _refuse_prerelease_state(connection, backup)
 
-        with closing(open_state(incoming)) as connection:
+        with closing(open_state(new_state_db)) as connection:
             store = Store(connection)
-            verify_rows(incoming)
+            verify_rows(new_state_db)
             _check_cluster_version(store)
             if replay is not None:
                 replay(store)
@@ -160,9 +162,9 @@ def restore(
                 connection, origin=f"{sha256_prefix} {options}", bump_revision_at_start=bump_revision is None
             )
 
-        with incoming.open("rb") as file:
+        with new_state_db.open("rb") as file:
             platform.fsync(file.fileno())
-        incoming.rename(directory.state)
+        new_state_db.rename(directory.state)
         sync_directory(data_dir)
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
@@ -172,13 +174,14 @@ def restore(
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
-        if not existed:
+        if not did_directory_exist:
             with suppress(OSError):
                 data_dir.rmdir()  # fails unless it is empty
     return summary
 
 
 def _is_disk_failure(error: Exception) -> bool:
+    """Return whether `error` comes from a full or failing disk, rather than from the backup's contents."""
     if isinstance(error, StateFull):
         return True
     cause = error if isinstance(error, sqlite3.Error) else error.__cause__
@@ -199,7 +202,10 @@ def _refuse_prerelease_state(connection: sqlite3.Connection, backup: Path) -> No
 
 
 def _check_cluster_version(store: Store) -> None:
-    """Refuse the data of a later release. A restore drops the configurations, so no node could notice afterwards."""
+    """Refuse the data of a later release.
+
+    A node could not make this check later: the cluster version is in the configurations, which a restore drops.
+    """
     versions = [ClusterConfiguration.of(stored.configuration).version for stored in load_configurations(store)]
     version = max(versions, default=0)
     if version > LATEST_CLUSTER_VERSION:
@@ -210,7 +216,7 @@ def _check_cluster_version(store: Store) -> None:
 
 
 def _bump_revision(store: Store, bump_revision: int | None) -> str:
-    """Bump the revision if the operator gave an amount. Return the option as text."""
+    """Bump the revision if the operator gave an amount. Return a description of the choice, for nodes to compare."""
     if bump_revision is None:
         return "with a revision from the clock"
     bump_max = _REVISION_MAX - store.revision
@@ -265,6 +271,7 @@ def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Ca
 def _read_chunks(
     source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[int], None], *, trailer_bytes: int
 ) -> Iterator[bytes]:
+    """Yield the contents of `source` except for its last `trailer_bytes`, and add them to `digest`."""
     size = os.fstat(source.fileno()).st_size - trailer_bytes
     while True:
         remaining_bytes = max(0, size - source.tell())
@@ -277,7 +284,10 @@ def _read_chunks(
 
 
 def _read_frames(source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[int], None]) -> Iterator[Frame]:
-    """Yield a backup's frames, each safe to query, and then check its SHA-256. Raises one of `_DAMAGE`."""
+    """Yield a backup's frames, and then check its SHA-256. Raises one of `_DAMAGE`.
+
+    A frame that holds a SQLite database passes `_check_database` before it is yielded.
+    """
     decoder = FrameDecoder()
     for chunk in _read_chunks(source, digest, progress, trailer_bytes=_DIGEST_BYTES):
         for frame in decoder.feed(chunk):

@@ -1,4 +1,7 @@
-"""A directory of scheduled backups, named by their time in UTC. Files with other names are never touched."""
+"""Names and prunes the backups in a directory, for `kv-admin backup --keep`.
+
+A backup is named by its time in UTC, as in `kvstore-20250131T120000Z.db`. Files with other names are never touched.
+"""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -20,7 +23,7 @@ def prepare_backup_path(directory: Path) -> Path:
 
 
 def prune_backups(saved: Path, *, keep: int, warn: Callable[[str], None]) -> list[Path]:
-    """Delete the oldest backups beside `saved` until `keep` remain, and return them.
+    """Delete the oldest backups beside the new backup `saved` until `keep` remain. Return the deleted paths.
 
     Only intact backups of earlier states in the history of `saved` are counted or deleted. A cluster that was emptied
     or rolled back therefore never displaces the backups that could repair it. Backups are ordered by their position in
@@ -40,7 +43,7 @@ def prune_backups(saved: Path, *, keep: int, warn: Callable[[str], None]) -> lis
             warn(f"{error}; it is never deleted")
 
     newest_first = [path for _, path in sorted(ancestors, reverse=True)]
-    expired = newest_first[keep - 1 :]  # `saved` is one of those kept
+    expired = newest_first[keep - 1 :]  # `saved` counts towards `keep`
     for path in expired:
         path.unlink()
     return expired

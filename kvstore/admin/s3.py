@@ -3,6 +3,9 @@
 s3fs provides the settings, the credentials and the connections. Its transfers are not used: they repeat failed requests
 silently in three nested loops, can wait for ever on an upload, and start a large file again if one of its parts fails.
 Here each request has a timeout, and the caller decides how to repeat it.
+
+The timeout adapts to the storage's speed. It is `TIMEOUT_MIN_S` plus a multiple of the duration of the last request in
+the same *size class*. Class 0 has the requests that send little or nothing, and each further class doubles the size.
 """
 
 import io
@@ -24,19 +27,21 @@ from kvstore.admin.file_systems import Retry, Transferred
 T = TypeVar("T")
 
 TIMEOUT_MIN_S = 5.0
-_TOOK_MAX_S: Final = 10.0  # limits how far the timeout of a small request grows while nothing answers
+_TOOK_MAX_S: Final = 10.0  # the most that a timed-out request of class 0 counts for; doubles with each class
 _TIMEOUT_FACTOR: Final = 4  # a request may take this many times as long as the last request of similar size
-_UNMEASURED_BYTES_PER_S: Final = 200_000
-_PART_BYTES: Final = 8 << 20
-_PARTS_MAX: Final = 10_000
-_CHUNK_BYTES: Final = 1 << 20
+_UNMEASURED_BYTES_PER_S: Final = 200_000  # the speed assumed for the first request of a size class
+
+_PART_BYTES: Final = 8 << 20  # of a multipart upload
+_PARTS_MAX: Final = 10_000  # S3's limit
+_CHUNK_BYTES: Final = 1 << 20  # of a download
 _ABORT_TIMEOUT_S: Final = 1.0
 
 
 class Bucket:
-    """The `Directory` of an `s3://` URL, whose path is the *prefix*."""
+    """A `kvstore.admin.file_systems.Directory` for the URL `s3://BUCKET/PREFIX`."""
 
     def __init__(self, url: str) -> None:
+        # Turn off the libraries' own retries and timeouts.
         config = fsspec.config.conf.get("s3", {}).get("config_kwargs", {}) | {
             "retries": {"total_max_attempts": 1},
             "connect_timeout": None,
@@ -48,7 +53,7 @@ class Bucket:
         self._files.connect()
         self._name, path, _ = self._files.split_path(root)
         self._prefix = f"{path}/" if path else ""
-        self._took_s: dict[int, float] = {}  # the last request's duration, by the order of magnitude of its size
+        self._took_s: dict[int, float] = {}  # the duration of the last request, by size class
 
     def files(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
         """Yield the name, size and ETag of each object directly below the prefix, by name."""
@@ -56,16 +61,16 @@ class Bucket:
 
         def read_page() -> Any:
             page = self._call("list_objects_v2", Prefix=self._prefix, Delimiter="/", MaxKeys=page_size, **position)
-            if "IsTruncated" not in page:  # or an empty body would be taken for an empty archive
+            if "IsTruncated" not in page:  # otherwise an empty response would look like an empty archive
                 raise ConnectionError("the listing is incomplete")
             return page
 
         while True:
             page = retry(read_page)
-            for each in page.get("Contents", ()):
-                name = each["Key"].removeprefix(self._prefix)
+            for entry in page.get("Contents", ()):
+                name = entry["Key"].removeprefix(self._prefix)
                 if name > after:  # this also skips a folder's marker object, whose name is empty
-                    yield name, each["Size"], each.get("ETag", "")
+                    yield name, entry["Size"], entry.get("ETag", "")
             if not page["IsTruncated"]:
                 return
             position = {"ContinuationToken": page["NextContinuationToken"]}
@@ -88,20 +93,21 @@ class Bucket:
 
     def _download(self, retry: Retry, name: str, file: BinaryIO, progress: Transferred) -> None:
         """Copy an object to an empty file. After a failure, continue with the first byte that is missing."""
-        first: dict[str, Any] = {}  # the response with which the file begins
+        first_response: dict[str, Any] = {}  # the response that supplied the file's first byte
 
         def read_rest() -> bool:
+            """Request the missing bytes, append them to the file, and return whether the file is complete."""
             start = file.tell()
-            rest = {"Range": f"bytes={start}-"} if start else {}
-            response = self._call("get_object", Key=self._prefix + name, **rest)
+            byte_range = {"Range": f"bytes={start}-"} if start else {}
+            response = self._call("get_object", Key=self._prefix + name, **byte_range)
             try:
                 if not start:
-                    first.update(response)
-                elif response.get("ETag") != first.get("ETag") or "ContentRange" not in response:
+                    first_response.update(response)
+                elif response.get("ETag") != first_response.get("ETag") or "ContentRange" not in response:
                     file.seek(0)
                     file.truncate()
                     raise ConnectionError("the object was replaced during the download")
-                while file.tell() < first["ContentLength"]:
+                while file.tell() < first_response["ContentLength"]:
                     try:
                         chunk = self._read_chunk(response["Body"])
                     except Exception:
@@ -109,7 +115,7 @@ class Bucket:
                             raise
                         return False  # an attempt that has made progress does not count as failed
                     file.write(chunk)
-                    progress(file.tell(), first["ContentLength"])
+                    progress(file.tell(), first_response["ContentLength"])
                 return True
             finally:
                 self._files.loop.call_soon_threadsafe(response["Body"].close)
@@ -147,7 +153,7 @@ class Bucket:
                 if call("head_object")["ContentLength"] != size_bytes:
                     raise
         except BaseException:
-            with suppress(Exception):  # the parts would cost money
+            with suppress(Exception):  # S3 charges for the parts of an unfinished upload
                 arguments = {"Bucket": self._name, "Key": self._prefix + name, "UploadId": upload_id}
                 self._files.call_s3("abort_multipart_upload", timeout=_ABORT_TIMEOUT_S, **arguments)
             raise
@@ -157,18 +163,19 @@ class Bucket:
         retry(partial(self._call, "delete_object", Key=self._prefix + name))
 
     def _call(self, method: str, **arguments: Any) -> Any:
+        """Make one request to S3 with an adaptive timeout, and record its duration."""
         request = partial(self._files.call_s3, method, Bucket=self._name, **self._files.req_kw, **arguments)
         size_bytes = len(arguments.get("Body", b""))
-        magnitude = (size_bytes // _UNMEASURED_BYTES_PER_S).bit_length()
+        size_class = (size_bytes // _UNMEASURED_BYTES_PER_S).bit_length()
         began = time.monotonic()
-        took_s = self._took_s.get(magnitude, size_bytes / _UNMEASURED_BYTES_PER_S)
+        took_s = self._took_s.get(size_class, size_bytes / _UNMEASURED_BYTES_PER_S)
         try:
             response = _wait(request, TIMEOUT_MIN_S + _TIMEOUT_FACTOR * took_s)
         except TimeoutError:
-            # The storage may only have become slow, so the next attempt gets longer.
-            self._took_s[magnitude] = min((time.monotonic() - began) / 2, _TOOK_MAX_S * 2**magnitude)
+            # The storage may only have become slow, so the next attempt gets about twice as much time.
+            self._took_s[size_class] = min((time.monotonic() - began) / 2, _TOOK_MAX_S * 2**size_class)
             raise
-        self._took_s[magnitude] = time.monotonic() - began
+        self._took_s[size_class] = time.monotonic() - began
         return response
 
     def _read_chunk(self, body: Any) -> bytes:

@@ -1,4 +1,8 @@
-"""The `kv-admin` command: argument parsing and output for the operations in `kvstore.admin`."""
+"""The `kv-admin` command: argument parsing and output for the operations in `kvstore.admin`.
+
+The docstrings of the commands are their `--help` texts. `kvstore.admin.archive` defines the terms for archives: base,
+segment and span.
+"""
 
 import contextlib
 import json
@@ -68,6 +72,7 @@ class _Cli(ReportingGroup):
 
 
 def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
+    """Refuse a data directory that a pre-release build wrote (a click callback)."""
     refuse_prerelease_data(directory)
     return directory
 
@@ -79,13 +84,18 @@ def _join_endpoints(ctx: click.Context, _parameter: click.Parameter, endpoints: 
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
-    """Refuse an endpoint as the destination, or a forgotten destination would create a file named after a node."""
+    """Refuse a destination that looks like an endpoint (a click callback).
+
+    If the user forgets the destination, click takes the last endpoint for it, which would become a file's name.
+    """
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
         raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
     return destination
 
 
 _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
+
+# Decorators for the parameters that several commands share.
 _directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
 _output = click.option("-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client.")
 _endpoints = click.argument(
@@ -197,8 +207,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             "members": [asdict(member) for member in members],
             "nodes": [asdict(node) for node in nodes],
         }
-        finite = json.loads(json.dumps(contents), parse_constant=lambda _name: None)  # JSON has no infinity or NaN
-        json.dump(finite, bundle)
+        valid_json = json.loads(json.dumps(contents), parse_constant=lambda _name: None)  # JSON has no infinity or NaN
+        json.dump(valid_json, bundle)
     click.get_current_context().exit(ExitCode.NEGATIVE_RESULT if findings else 0)
 
 
@@ -227,6 +237,7 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
 
 
 def _print_record(record: dict[str, Any]) -> None:
+    """Print a record from `dump_records` as text. This removes fields from `record`."""
     if "corruption" in record:
         problem = record.pop("corruption")
         click.secho(f" CORRUPT  {problem}", fg="red")
@@ -368,7 +379,7 @@ def archive(
     ):
         archiver = Archiver(
             client,
-            # Another user who had made its directory could delete or replace the archive.
+            # The directory must be private, or another user who created it first could delete or replace the archive.
             Location(url, logger.warning, progress, is_private=True),
             base_interval_s=base_hours * 3600,
             keep_s=keep_hours * 3600,
@@ -390,7 +401,7 @@ def _serving_metrics(port: int) -> Iterator[None]:
     """Serve the metrics on all addresses of IPv4 and IPv6, as a node does."""
     with ThreadingTCPServer(("", port), MetricsHandler, bind_and_activate=False) as server:
         server.daemon_threads = True
-        server.socket.close()
+        server.socket.close()  # replace the default socket, which serves only IPv4
         try:
             server.socket = bind_socket(f"[::]:{port}")
             server.server_activate()
@@ -417,8 +428,8 @@ def spans(*, url: str, verify: bool) -> None:
         if verify:
             archive.verify(partial(progress, "replaying segments"))
     planner = archive.planner()
-    cut_short = [span for span in planner.spans if span.missing]
-    problems += [f"{span.missing}, so that span ends at {span.files[-1].moment}" for span in cut_short]
+    broken_spans = [span for span in planner.spans if span.missing]
+    problems += [f"{span.missing}, so that span ends at {span.files[-1].moment}" for span in broken_spans]
     if planner.spans or not problems:
         click.echo(planner.describe().replace("; ", "\ngap\n"))
     if problems:
@@ -455,7 +466,7 @@ def import_etcd_command(
     revisions, versions and leases, and is compared with etcd before FILE appears. etcd is only read, and may be in use.
     With authentication enabled, this needs the role root.
     """
-    # Pipelining (batching calls on one stream) is a kvstore extension that etcd lacks.
+    # Exactly-once writes need a session, a kvstore extension that etcd lacks.
     with credentials.connect(Client, endpoints, timeout=timeout, exactly_once=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
         summary = import_etcd(
@@ -520,13 +531,13 @@ def restore_command(
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
 
-    last = None
+    last_file = None  # set only when restoring from an archive
     with _activities() as progress:
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
-            replayed = partial(progress, "replaying segments")
-            summary, last = Archive(location, _warn).restore(
-                to, data_dir, bump_revision=bump_revision, progress=replayed
+            on_replayed = partial(progress, "replaying segments")
+            summary, last_file = Archive(location, _warn).restore(
+                to, data_dir, bump_revision=bump_revision, progress=on_replayed
             )
         elif to is not None:
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
@@ -534,8 +545,8 @@ def restore_command(
             with fetched(source, _warn, progress) as backup:
                 summary = restore(backup, data_dir, bump_revision=bump_revision, progress=_reading(backup, progress))
 
-    if last is not None and not isinstance(to, int):
-        click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
+    if last_file is not None and not isinstance(to, int):
+        click.echo(f"restored the state at {format_time(to or last_file.time_ms)}; use that as --to for other nodes")
     if bump_revision is None:
         click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
     elif bump_revision:
@@ -553,7 +564,7 @@ def restore_command(
 
 
 def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], None]:
-    """Return a function that takes the size of each chunk read from `backup`, and reports their sum."""
+    """Return a callback that adds up the sizes of the chunks read from `backup`, and passes the sum to `progress`."""
     done_bytes = 0
     total_bytes = backup.stat().st_size if backup.exists() else None
 
@@ -687,19 +698,23 @@ def _print_to_stderr(line: str) -> None:
 
 @contextlib.contextmanager
 def _activities(print_line: Callable[[str], None] = _print_to_stderr) -> Iterator[object_store.Progress]:
-    """Show the progress of successive activities: as a bar in a terminal, and elsewhere as a line every few seconds."""
+    """Yield a function that shows the progress of successive activities, such as a download and a replay.
+
+    A terminal gets a progress bar. Elsewhere, `print_line` is called every few seconds.
+    """
     with _progress() as bar:
         task = bar.add_task("starting", total=None)
-        line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
+        next_line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
 
         def show(activity: str, done: int, total: int | None) -> None:
-            nonlocal line_at
+            nonlocal next_line_at
             if not bar.disable:
                 if bar.tasks[0].description != activity:
-                    bar.reset(task, description=activity)  # or the estimate would use the last activity's speed
+                    # A reset keeps the previous activity's speed out of the time estimate.
+                    bar.reset(task, description=activity)
                 bar.update(task, completed=done, total=total)
-            elif time.monotonic() >= line_at:
-                line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
+            elif time.monotonic() >= next_line_at:
+                next_line_at = time.monotonic() + _PROGRESS_LINE_INTERVAL_S
                 print_line(f"{activity}: {done / total:.0%}" if total else f"{activity}: {done:,}")
 
         yield show

@@ -106,7 +106,7 @@ def list_command(*, certs_dir: Path, output: str) -> None:
         return
     table = Table("file", "name", "hosts", "expires", box=None)
     for row in rows:
-        cells = row["file"], row["name"], " ".join(row["hosts"]), row["expires"][:10]
+        cells = row["file"], row["name"], " ".join(row["hosts"]), row["expires"][:10]  # the date without the time
         table.add_row(*map(escape, cells))
         if output == "plain":
             click.echo("\t".join(cells))
@@ -115,7 +115,7 @@ def list_command(*, certs_dir: Path, output: str) -> None:
 
 
 def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
-    """Parse and validate all arguments, so that a mistake in one leaves no files behind."""
+    """Parse `ID=HOST,HOST` arguments into hosts by node id. Call this first, so that a mistake leaves no files."""
     hosts_by_node: dict[int, list[str]] = {}
     for argument in arguments:
         match = re.fullmatch(r"([1-9][0-9]{0,9})(?:=(.+))?", argument)
@@ -128,6 +128,7 @@ def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
 
 
 def _describe_certificates(path: Path) -> list[dict[str, Any]]:
+    """Return a JSON-compatible summary of each certificate in a PEM file."""
     try:
         certificates = parse_certificates(path.read_bytes())
     except ValueError as error:

@@ -1,4 +1,8 @@
-"""The `kv-cluster` command: argument parsing and output for `kvstore.testing.devcluster`."""
+"""The `kv-cluster` command: argument parsing and output for `kvstore.testing.devcluster`.
+
+`kv-cluster up` starts the nodes and stays in the foreground. The other commands run as separate processes, and find the
+nodes through a state file in the data directory (`LocalCluster.attach`).
+"""
 
 import shlex
 import signal
@@ -250,12 +254,12 @@ def _print_exports(cluster: LocalCluster) -> None:
 def _report_changes(cluster: LocalCluster) -> None:
     """Print changes to the nodes until interrupted. Polling also reaps child processes."""
     # Each node's process, and whether it was running.
-    previous = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
+    last_seen = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
     while True:
         time.sleep(_POLL_INTERVAL_S)
         cluster.reload_nodes()
-        for node_id in previous.keys() - cluster.node_ids:
-            process, _ = previous.pop(node_id)
+        for node_id in last_seen.keys() - cluster.node_ids:
+            process, _ = last_seen.pop(node_id)
             if process is not None:
                 reap(process)
             _console.print(f"node {node_id} was removed")
@@ -263,19 +267,19 @@ def _report_changes(cluster: LocalCluster) -> None:
         for node_id in cluster.node_ids:
             process = cluster.process(node_id)
             is_running = process is not None and is_alive(process)
-            if node_id not in previous:
+            if node_id not in last_seen:
                 _console.print(f"node {node_id} was added on {cluster.endpoint(node_id)}")
-            elif previous[node_id] != (process, is_running):
-                old_process, _ = previous[node_id]
+            elif last_seen[node_id] != (process, is_running):
+                old_process, _ = last_seen[node_id]
                 if old_process is not None:
                     reap(old_process)
                 if process is None:
-                    continue  # it is being removed
+                    continue  # the node is being removed
                 if is_running:
                     _console.print(f"node {node_id} was restarted (process {process.pid})")
                 else:
                     _console.print(f"node {node_id} {describe_exit(reap(process))}")
-            previous[node_id] = process, is_running
+            last_seen[node_id] = process, is_running
 
 
 @contextmanager

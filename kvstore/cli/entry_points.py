@@ -1,7 +1,7 @@
 """The entry points of `kv-server` and `kvstore-etcd`, which handle signals before they import the node.
 
-Importing takes most of a node's start-up time. Without a handler, Ctrl-C would meanwhile print a traceback, and the
-first process of a container would not receive SIGTERM at all.
+Importing takes most of a node's start-up time. Without a handler during that time, Ctrl-C would print a traceback, and
+a node that is PID 1 of a container would ignore SIGTERM.
 """
 
 import os

@@ -2,6 +2,8 @@
 
 The options of `command` have their etcd meaning. `kvstore.cli.etcd_flags` lists the rest of etcd's flags, each of which
 is either ignored with a log line or refused.
+
+etcd's flags identify members by name, whereas kvstore needs numeric node ids. `_InitialCluster` derives the ids.
 """
 
 import asyncio
@@ -54,7 +56,7 @@ logger = logging.getLogger(__name__)
 
 _CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
-_SHARED_MODE: Final = stat.S_ISVTX | stat.S_IWOTH
+_SHARED_MODE: Final = stat.S_ISVTX | stat.S_IWOTH  # sticky and writable by all, like /tmp
 _MAXIMUMS: Final = {"max_request_bytes": REQUEST_BYTES_LIMIT, "max_txn_ops": TXN_TOTAL_OPERATIONS_MAX}
 _LOG_LEVELS: Final = {
     "debug": "debug",
@@ -96,7 +98,7 @@ def build_config(
     tls: TlsFlags,
     **shared_flags: Any,
 ) -> ServerConfig:
-    """Translate etcd's flags to a `ServerConfig`. `shared_flags` are those that `kv-server` has too.
+    """Translate etcd's flags to a `ServerConfig`. `shared_flags` are the same in `kv-server`, and pass unchanged.
 
     Raises:
         ConfigError: If a flag is invalid.
@@ -111,14 +113,14 @@ def build_config(
 
     if listen_client_http_urls:
         listen_client_urls += f",{listen_client_http_urls}"
-    clients = _parse_urls(listen_client_urls, "--listen-client-urls")
+    client_addresses = _parse_urls(listen_client_urls, "--listen-client-urls")
     listen_peer, *extra_listen_peer = _parse_urls(listen_peer_urls, "--listen-peer-urls")
     is_https_by_address = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
-    plaintext_clients = {address for address in clients if not is_https_by_address[address]}
+    plaintext_clients = {address for address in client_addresses if not is_https_by_address[address]}
     config = ServerConfig.build(
         id=node_id,
         peers=",".join(f"{peer}={address}" for peer, address in peers.items()),
-        listen_client=str(clients[0]),
+        listen_client=str(client_addresses[0]),
         listen_peer=str(listen_peer),
         advertise_client=advertise_client_urls,
         data_dir=str(directory),
@@ -135,7 +137,7 @@ def build_config(
         config,
         name=name,
         may_bootstrap=is_new,
-        extra_listen_client=tuple(clients[1:]),
+        extra_listen_client=tuple(client_addresses[1:]),
         extra_listen_peer=tuple(extra_listen_peer),
         plaintext_addresses=config.plaintext_addresses | plaintext_clients,
         cluster_token=initial_cluster_token,
@@ -167,33 +169,37 @@ class _InitialCluster:
         """
         is_founding = is_new and is_log_unused(directory)
         node_id: int | None = None if is_founding else read_node_id(directory)
-        own = self._own_address(directory, has_data=node_id is not None)
-        others = self._other_addresses(own)
+        own_address = self._own_address(directory, has_data=node_id is not None)
+        other_addresses = self._other_addresses(own_address)
         if node_id is None and is_new:
             node_id = self._founder_id(directory)
         elif node_id is None:
-            node_id = _ask_for_node_id(directory, own, others, peer_tls)
+            node_id = _ask_for_node_id(directory, own_address, other_addresses, peer_tls)
 
         # The ids of the other members matter only when a new cluster is formed.
         other_ids = (number for number in itertools.count(1) if number != node_id)
-        peers = dict(zip(other_ids, others, strict=False))
-        peers[node_id] = own
+        peers = dict(zip(other_ids, other_addresses, strict=False))
+        peers[node_id] = own_address
         return node_id, peers
 
     def _own_address(self, directory: Path, *, has_data: bool) -> Address:
+        """Return this member's peer address, or raise `ConfigError` if it is unknown or the flags disagree."""
         name = self._name
         if name in self._members:
-            own = self._members[name]
+            address = self._members[name]
             source = "--initial-cluster"
         elif has_data:  # a member with data may get a new name, as in etcd
-            own = _stored_peer_address(directory) or self._advertised
+            address = _stored_peer_address(directory) or self._advertised
             source = str(directory)
         else:
             listed = ", ".join(self._members) or "nobody"
             raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {listed}")
-        if self._is_address_given and own.port != self._advertised.port:  # a host may have several names
-            raise ConfigError(f"{source} has {own} for {name}, --initial-advertise-peer-urls has {self._advertised}")
-        return own
+        # Compare only the ports, because a host may have several names.
+        if self._is_address_given and address.port != self._advertised.port:
+            raise ConfigError(
+                f"{source} has {address} for {name}, --initial-advertise-peer-urls has {self._advertised}"
+            )
+        return address
 
     def _other_addresses(self, own: Address) -> list[Address]:
         if self._name in self._members:
@@ -201,9 +207,10 @@ class _InitialCluster:
         return [address for address in self._members.values() if address != own]
 
     def _founder_id(self, directory: Path) -> int:
+        """Return this node's id in a new cluster: the position of its name among the sorted names, from 1."""
         has_default_address = f"http://{self._advertised}" == _PEER_URL
         if not self._are_members_given and not has_default_address:
-            raise ConfigError(  # etcd would found a cluster on each such member
+            raise ConfigError(  # etcd would start a separate cluster on each such member
                 f"{directory} has no data, and a member with --initial-advertise-peer-urls may be one of several; pass "
                 "--initial-cluster with the NAME=URL of all members, even if there is only one"
             )
@@ -226,19 +233,20 @@ def _choose_directory(given: Path) -> Path:
     Any user could plant files in a sticky directory, such as the top of a tmpfs, so the node uses a private
     subdirectory there.
     """
-    inner = given / INNER_DIRECTORY
+    subdirectory = given / INNER_DIRECTORY
     is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
     has_data = holds_store(given)
-    if os.path.lexists(inner) and (is_shared or not has_data):
-        return inner
+    if os.path.lexists(subdirectory) and (is_shared or not has_data):
+        return subdirectory
     if has_data or os.path.isdir(given / "member"):
-        # Start-up refuses etcd's data, and a store in a shared directory. Using `inner` would hide that data instead.
+        # Start-up refuses etcd's data (in `member`), and a store in a shared directory. Using the subdirectory would
+        # bypass those checks, and hide the existing data.
         return given
-    return inner if is_shared else given
+    return subdirectory if is_shared else given
 
 
 def _stored_peer_address(directory: Path) -> Address | None:
-    """Return the address at which its cluster knows the member, if the log can tell."""
+    """Return this member's peer address as stored in its acceptor log, or None if the log does not have it."""
     meta = try_read_meta(DataDirectory(directory).acceptor_db)
     if meta is not None and meta.cluster_info is not None:
         for member, address in meta.cluster_info.configuration.addresses.items():
@@ -264,6 +272,7 @@ def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | N
 
 
 def _parse_members(text: str) -> dict[str, Address]:
+    """Parse the NAME=URL pairs of `--initial-cluster`, and sort them by name."""
     members: dict[str, Address] = {}
     for part in text.split(","):
         if not part.strip():
@@ -359,7 +368,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
 
-    ignored: dict[str, str] = {}
+    ignored: dict[str, str] = {}  # the reason for ignoring each flag or variable
     if settings["config_file"]:
         settings, ignored = _load_config_file(context)
     del settings["config_file"], settings["version"]
@@ -391,6 +400,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
         ) from error
 
 
+# Add the flags that `kv-server` has too, and hidden options for the flags that are ignored or refused.
 command.params += options("kvstore-etcd", ServerConfig, TlsFlags)
 for _parameter in command.params:
     if _parameter.name in _MAXIMUMS:
@@ -423,7 +433,7 @@ def _pop_refused_flags(settings: dict[str, Any]) -> None:
 
 
 def _adjust(settings: dict[str, Any]) -> list[str]:
-    """Replace the values that etcd accepts and `kv-server` does not. Return a description of each change."""
+    """Replace values in `settings` that etcd accepts but `kv-server` rejects. Return a description of each change."""
     changes = []
     for name, maximum in _MAXIMUMS.items():
         if settings[name] > maximum:
@@ -434,9 +444,9 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
     interval = settings["watch_progress_notify_interval"]
     interval_s = parse_duration(interval, flag=flag)
     if interval_s < 0.1:
-        applied = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
-        settings["watch_progress_notify_interval"] = applied
-        changes.append(f"{flag} {interval} counts as {applied}, as in etcd")
+        effective_interval = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
+        settings["watch_progress_notify_interval"] = effective_interval
+        changes.append(f"{flag} {interval} counts as {effective_interval}, as in etcd")
 
     retention = settings["auto_compaction_retention"]
     if settings["auto_compaction_mode"] == "revision" and retention and not retention.isdecimal():
@@ -464,10 +474,10 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
             "and run alone; move initial-cluster into the file"
         )
 
-    known = {flag for parameter in command.params for flag in parameter.opts}
+    known_flags = {flag for parameter in command.params for flag in parameter.opts}
     arguments = []
     for flag, value in settings.items():
-        if f"--{flag}" in known:
+        if f"--{flag}" in known_flags:
             arguments.append(f"--{flag}={value}")
         else:
             ignored[flag] = "etcd has no such flag"

@@ -15,6 +15,7 @@ from kvstore.server.config import ConfigError
 
 
 def _reason_by_flag(flags_by_reason: Mapping[str, str]) -> dict[str, str]:
+    """Invert a table that maps each reason to the names of its flags, separated by white space."""
     return {flag: reason for reason, flags in flags_by_reason.items() for flag in flags.split()}
 
 
@@ -73,6 +74,7 @@ REFUSED: Final = _reason_by_flag(
 )
 """What to do instead of using each flag. The node refuses to start unless the flag's value turns the feature off."""
 
+# The endings of the flags that can take a number.
 _NUMERIC_SUFFIXES: Final = ("-bytes", "-interval", "-duration", "-timeout", "-retention", "-ops", "-ttl")
 _OFF: Final = ("", "0", "f", "false", "off")
 # A setting in a section of the configuration file corresponds to the flag with the section's prefix and the same name.

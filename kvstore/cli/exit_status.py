@@ -18,7 +18,10 @@ class _Failed(click.ClickException):
 
 
 class ReportingGroup(SectionedGroup):
-    """Reports an `OSError` or one of `expected_errors` as a failure, in one line. click alone would exit with 1."""
+    """A click group that reports an `OSError` or any of `expected_errors` in one line, with exit status 3.
+
+    An unhandled error would give status 1, which is reserved for negative results.
+    """
 
     expected_errors: ClassVar[tuple[type[Exception], ...]]
 
@@ -34,5 +37,5 @@ class ReportingGroup(SectionedGroup):
         except BrokenPipeError:
             exit_after_broken_pipe()
         except OSError as error:
-            where = "" if error.filename is None else f"{error.filename}: "
-            raise _Failed(f"{where}{error.strerror or error}") from error
+            file_prefix = "" if error.filename is None else f"{error.filename}: "
+            raise _Failed(f"{file_prefix}{error.strerror or error}") from error

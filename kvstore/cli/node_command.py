@@ -1,4 +1,4 @@
-"""The process set-up that `kv-server` and `kvstore-etcd` share."""
+"""Sets up a node's process and reports its start-up errors, for both `kv-server` and `kvstore-etcd`."""
 
 import asyncio
 import os
@@ -55,7 +55,7 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
     os.umask(0o077)  # keep new files private, because other users may be able to read the data directory
     limit = platform.raise_open_file_limit()
     if limit < _OPEN_FILES_MIN:
-        node.close()
+        node.close()  # avoids Python's warning about a coroutine that was never awaited
         raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         tune_gc_and_malloc(runner.get_loop())
@@ -76,7 +76,8 @@ def _describe_source(error: click.ClickException) -> str:
 
 
 def _exit_with_error(name: str, problem: str, source: str = "") -> NoReturn:
-    # A program that asks for JSON has written the settings itself, so their source would mean nothing to its user.
+    # A parent program that asks for JSON errors has generated the settings itself. `source` is then left out, because
+    # that program's user has never seen the file or variable.
     is_json = JSON_START_ERROR_VARIABLE in os.environ
     click.echo(encode_start_error(problem) if is_json else f"{name}: {problem}{source}", err=True)
     sys.exit(_EXIT_CANNOT_START)

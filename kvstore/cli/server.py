@@ -1,4 +1,8 @@
-"""The `kv-server` command, which runs one node."""
+"""The `kv-server` command, which runs one node.
+
+Most flags are generated from the fields of `ServerConfig` and `TlsFlags`. This module arranges them in `--help`, reads
+`--config`, and formats start-up errors. Such an error may carry *remedies*: changes to the flags that would fix it.
+"""
 
 import os
 import shlex
@@ -19,6 +23,7 @@ from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
 from kvstore.system.owners import EMBEDDED_CONFIG
 
+# The headings of `--help`, and the flags under each.
 SECTIONS: Final = {
     "Start a node": "--id --peers --data-dir --certs-dir --insecure --config",
     "Join a running cluster": "--join --learner --replace --auto-join",
@@ -81,6 +86,7 @@ class _SectionedCommand(click.Command):
 
 
 def _load_config(context: click.Context, _parameter: click.Parameter, path: str | None) -> None:
+    """Make the settings in the `--config` file the defaults of the other flags (a click callback)."""
     if path is None:
         return
     settings = load_toml(Path(path))
@@ -152,6 +158,7 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
 
 
 def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
+    """Raise `ConfigError` for positional arguments. If they look like more peers, suggest the corrected `--peers`."""
     if not arguments:
         return
     problem = f"got unexpected extra arguments ({shlex.join(arguments)})"
@@ -164,6 +171,7 @@ def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
 
 
 def _build_config(settings: dict[str, Any]) -> ServerConfig:
+    """Build the config. Refuse exposed plaintext ports without `--insecure`, and another user's embedded store."""
     client_tls, peer_tls = TlsFlags.pop_from(settings).for_node(settings["id"] or 1)
     config = ServerConfig.build(client_tls=client_tls, peer_tls=peer_tls, **settings)
     exposed = () if config.insecure else config.exposed_plaintext_addresses()
@@ -174,9 +182,9 @@ def _build_config(settings: dict[str, Any]) -> ServerConfig:
             "on the network may read and change all data"
         )
 
-    embedded = config.data_dir / EMBEDDED_CONFIG
-    if os.path.exists(embedded):
-        owner = embedded.stat().st_uid
+    embedded_config = config.data_dir / EMBEDDED_CONFIG
+    if os.path.exists(embedded_config):
+        owner = embedded_config.stat().st_uid
         if owner != os.geteuid():  # the owner could not open the files that this process creates
             raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
     return config
@@ -194,8 +202,8 @@ def _run(config: ServerConfig) -> None:
         # Suggest --replace, unless the flags already allow this node to replace the member with its id.
         if config.replace or config.auto_join:
             raise
-        pinned = {} if config.data_dir.is_absolute() else {"data_dir": str(config.data_dir.absolute())}
-        remedy = Remedy(f"If node {config.node_id} has lost its data", {**pinned, "replace": True})
+        data_dir_flag = {} if config.data_dir.is_absolute() else {"data_dir": str(config.data_dir.absolute())}
+        remedy = Remedy(f"If node {config.node_id} has lost its data", {**data_dir_flag, "replace": True})
         problem = (
             f"{error.problem}. Wrong folder or --data-dir? This node looked in {config.data_dir.absolute()}. If its "
             "data is elsewhere, start it from the folder that it ran in before, or pass that directory as --data-dir, "
@@ -205,7 +213,7 @@ def _run(config: ServerConfig) -> None:
 
 
 def _as_keywords(remedy: Remedy) -> str:
-    """Spell out a remedy for the caller of `kvstore.open`."""
+    """Phrase a remedy as keyword arguments of `kvstore.open`, since the user of an embedded store passes no flags."""
     if not remedy.flags:
         return str(remedy)
     keywords = ", ".join(f"{name}={value!r}" for name, value in remedy.flags.items())

@@ -1,4 +1,4 @@
-"""etcd's TLS flags, which `kv-server` and `kvstore-etcd` share."""
+"""Declares etcd's TLS flags for `kv-server` and `kvstore-etcd`, and converts them to a `TlsConfig` for each port."""
 
 import ssl
 from dataclasses import dataclass, fields, replace
@@ -17,6 +17,7 @@ _BOOLEAN: Final[dict[str, Any]] = {"type": bool, "is_flag": False, "flag_value":
 
 
 def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
+    """Declare a field that is also a flag, by default of both programs. Its value is None if the flag is omitted."""
     option.setdefault("programs", "both")
     return setting(None, description, metavar=metavar, **option)
 
@@ -123,28 +124,30 @@ class TlsFlags:
         )
 
     def _require(self, needed: tuple[str, ...], *, if_any: tuple[str, ...]) -> None:
+        """Raise `ConfigError` if any flag in `if_any` is set while a flag in `needed` is missing."""
         given = [name for name in if_any if getattr(self, name)]
         missing = [name for name in needed if not getattr(self, name)]
         if given and missing:
             raise ConfigError(f"--{given[0]} needs --{' and --'.join(missing)}".replace("_", "-"))
 
     def _config(self, cert: str, key: str, *, ca: str | None, crl: str | None) -> TlsConfig:
-        lowest = self.tls_min_version or "TLS1.2"
-        highest = self.tls_max_version or "TLS1.3"
-        for flag, version in (("--tls-min-version", lowest), ("--tls-max-version", highest)):
+        """Combine one port's files with the TLS versions and cipher suites, which apply to both ports."""
+        min_version = self.tls_min_version or "TLS1.2"
+        max_version = self.tls_max_version or "TLS1.3"
+        for flag, version in (("--tls-min-version", min_version), ("--tls-max-version", max_version)):
             if version not in _VERSIONS:
                 raise ConfigError(f"{flag} ({version}) must be TLS1.2 or TLS1.3")
-        if lowest > highest:
-            raise ConfigError(f"--tls-min-version ({lowest}) is above --tls-max-version ({highest})")
-        if lowest == "TLS1.3" and self.cipher_suites:
+        if min_version > max_version:
+            raise ConfigError(f"--tls-min-version ({min_version}) is above --tls-max-version ({max_version})")
+        if min_version == "TLS1.3" and self.cipher_suites:
             raise ConfigError("--cipher-suites applies only to TLS 1.2, which --tls-min-version excludes")
         return TlsConfig(
             cert_file=Path(cert),
             key_file=Path(key),
             trusted_ca_file=Path(ca) if ca else None,
             crl_file=Path(crl) if crl else None,
-            min_version=_VERSIONS[lowest],
-            max_version=_VERSIONS[highest],
+            min_version=_VERSIONS[min_version],
+            max_version=_VERSIONS[max_version],
             cipher_suites=_split(self.cipher_suites),
         )
 

@@ -1,4 +1,8 @@
-"""The `kv-client` command line."""
+"""The `kv-client` command line.
+
+`commands` defines the top-level click group, and maps the other commands to their modules. `common` has the global
+settings and the error handling, and `render` formats the output.
+"""
 
 import gc
 

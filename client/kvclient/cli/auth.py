@@ -24,6 +24,7 @@ def _read_new_password(name: str) -> str:
 
 
 def _key_arguments(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the parameters that select a permission's keys: KEY, END, `--prefix` and `--from-key`."""
     command = click.option("--from-key", is_flag=True, help="Cover KEY and all greater keys.")(command)
     command = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' covers all keys.")(command)
     command = click.argument("end", type=BYTES, required=False)(command)
@@ -31,6 +32,7 @@ def _key_arguments(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _range_end(end: bytes | None, *, prefix: bool, from_key: bool) -> bytes:
+    """Return etcd's `range_end` for END or `--from-key`. It is empty for a single key and for `--prefix`."""
     given = [option for option in (end, prefix, from_key) if option]
     if len(given) > 1:
         raise click.UsageError("END, --prefix and --from-key are mutually exclusive")

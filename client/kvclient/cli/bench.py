@@ -1,4 +1,7 @@
-"""`kv-client bench`: a closed-loop load generator that reports throughput and latency."""
+"""`kv-client bench`: a closed-loop load generator that reports throughput and latency.
+
+Closed-loop means that a fixed number of workers each start their next call as soon as the previous call has ended.
+"""
 
 import asyncio
 import json
@@ -25,9 +28,10 @@ KINDS: Final = ("put", "get", "mixed", "txn")
 KEY_PREFIX: Final = "bench/"
 ERROR_PAUSE_S: Final = 0.02  # keeps a worker from spinning on immediate errors
 PERCENTILES = (50.0, 90.0, 99.0, 99.9)
-BAR_WIDTH = 40
-REFRESH_INTERVAL_S = 0.1
+BAR_WIDTH = 40  # of the longest histogram bar, in characters
+REFRESH_INTERVAL_S = 0.1  # of the progress bar
 
+# Bucket N holds the latencies from `_SMALLEST_S * _BUCKET_RATIO**N` up to the start of the next bucket.
 _BUCKET_RATIO: Final = 1.02
 _LOG_BUCKET_RATIO: Final = math.log(_BUCKET_RATIO)
 _SMALLEST_S: Final = 1e-6
@@ -68,13 +72,13 @@ class Histogram:
 
     def rows(self) -> Iterator[tuple[float, int]]:
         """Yield (upper bound in seconds, count) for display, with bounds that double from row to row."""
-        coarse: Counter[int] = Counter()
+        counts_by_power: Counter[int] = Counter()
         for bucket, count in self._buckets.items():
             power = math.ceil((bucket + 1) * _LOG_BUCKET_RATIO / math.log(2))
-            coarse[power] += count
-        if coarse:
-            for power in range(min(coarse), max(coarse) + 1):
-                yield _SMALLEST_S * 2.0**power, coarse[power]
+            counts_by_power[power] += count
+        if counts_by_power:
+            for power in range(min(counts_by_power), max(counts_by_power) + 1):
+                yield _SMALLEST_S * 2.0**power, counts_by_power[power]
 
 
 @dataclass(slots=True)
@@ -96,16 +100,19 @@ class Report:
 class Workload:
     """A benchmark in which `inflight` workers share `conns` clients. Each worker makes one call at a time."""
 
-    kind: str
+    kind: str  # one of `KINDS`
     conns: int
     inflight: int
     value_size: int
-    keys: int
+    keys: int  # the number of distinct keys
     duration_s: float
     make_client: Callable[[], AsyncClient]
 
     async def run(self, report: Report, *, on_preload: Callable[[int], None] | None = None) -> None:
-        """Run the workload, updating `report`. If `on_preload` is given, first write all keys, calling it for each."""
+        """Run the workload, and record the results in `report` as they arrive.
+
+        If `on_preload` is given, all keys are written before the measurement, with a call of `on_preload(1)` for each.
+        """
         value = os.urandom(self.value_size)
         async with AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(self.make_client()) for _ in range(self.conns)]
@@ -120,7 +127,7 @@ class Workload:
             report.elapsed_s = time.perf_counter() - started_at
 
     async def _preload(self, clients: list[AsyncClient], value: bytes, on_progress: Callable[[int], None]) -> None:
-        indexes = iter(range(self.keys))
+        indexes = iter(range(self.keys))  # shared by the workers, so that each key is written once
 
         async def put(client: AsyncClient) -> None:
             for index in indexes:
@@ -232,6 +239,7 @@ def bench(
 
 
 async def _run(workload: Workload, report: Report) -> None:
+    """Run the workload with progress bars."""
     with progress_bars() as progress:
         on_preload = None
         if workload.kind != "put":

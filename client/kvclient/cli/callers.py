@@ -1,4 +1,7 @@
-"""`kv-client callers`: who uses each node's time and memory, and who is being slowed."""
+"""`kv-client callers`, which shows who uses each node's time and memory, and who is being slowed.
+
+Nodes report running totals. The command reads them twice, and computes each caller's share of the time in between.
+"""
 
 import time
 from dataclasses import asdict
@@ -49,13 +52,13 @@ def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, s
     if error is not None:
         return {"endpoint": after.endpoint, "error": str(error)}
 
-    earlier = {(usage.kind, usage.name): usage for usage in before.callers}
+    earlier_usages = {(usage.kind, usage.name): usage for usage in before.callers}
     rows = []
     for usage in after.callers:
         row = asdict(usage)
-        old = earlier.get((usage.kind, usage.name))
-        for share, total in (("time_share", "used_s"), ("wait_share", "waited_s")):
-            row[share] = max(0.0, row[total] - getattr(old, total, 0)) / elapsed_s
+        old = earlier_usages.get((usage.kind, usage.name))  # None for a new caller, whose earlier totals count as 0
+        for share_field, total_field in (("time_share", "used_s"), ("wait_share", "waited_s")):
+            row[share_field] = max(0.0, row[total_field] - getattr(old, total_field, 0)) / elapsed_s
         rows.append(row)
 
     sort_field = "time_share" if sort == "time" else "held_bytes"

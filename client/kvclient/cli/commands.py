@@ -1,4 +1,7 @@
-"""The `kv-client` command group, with its key-value, watch and status commands."""
+"""The `kv-client` command group, with its key-value, watch and status commands.
+
+The other commands are in the modules that `LazyCommands` names below, which are imported only when needed.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -257,7 +260,8 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
     result = settings.connect().delete(key, prefix=prefix)
     render.print_delete(result, settings.output)
 
-    if result.deleted and prefix and to_folder(key) != key:  # rollback would take the same spelling for a folder
+    # `rollback --prefix app` would restore only app/, so print the command that restores all deleted keys.
+    if result.deleted and prefix and to_folder(key) != key:
         command = undo.undo_command(settings, key, [result.revision], prefix=True)
         print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")
     hint = "" if prefix else prefix_hint(key)
@@ -369,10 +373,10 @@ def watch(
                 render.print_event(event, settings.output, prev_kv=prev_kv)
             return
         for environment, stdin in _command_inputs(events, per_revision=per_revision):
-            code = run_command(command, environment, stdin=stdin)
-            if code:  # keep watching, because the next change may fix the cause
+            exit_code = run_command(command, environment, stdin=stdin)
+            if exit_code:  # keep watching, because the next change may fix the cause
                 revision = environment["KV_EVENT_REVISION"].decode()
-                print_error(f"{preview(command[0])} exited with {code} for revision {revision}; still watching")
+                print_error(f"{preview(command[0])} exited with {exit_code} for revision {revision}; still watching")
 
 
 def _command_inputs(events: Watch, *, per_revision: bool) -> Iterator[tuple[dict[str, bytes], bytes]]:

@@ -56,7 +56,7 @@ class ExitCode(enum.IntEnum):
 
 
 class Interrupted(KeyboardInterrupt):
-    """A signal has told the process to end. It cleans up as after Ctrl-C."""
+    """A signal has told the process to end. As a `KeyboardInterrupt`, this causes the same cleanup as Ctrl-C."""
 
     def __init__(self, signal_number: int) -> None:
         self.signal_number = signal_number
@@ -70,13 +70,14 @@ class Settings:
     timeout_s: float
     output: str | None
     credentials: CredentialOptions
-    has_default_endpoints: bool
+    has_default_endpoints: bool  # neither --endpoints nor KV_ENDPOINTS was given
 
     def connect(self, *, spreads: bool = False) -> Client:
         """Create a client that is closed when the command ends.
 
-        A command that runs beside every service `spreads` over the nodes. The others keep the order of the endpoints,
-        because the next command on the same node deletes this one's session.
+        With `spreads`, the endpoints are tried in random order. That spreads the load of commands that run on many
+        machines, such as `watch`. Other commands keep the given order and so reach the same node, where each command
+        deletes the session of the previous command.
         """
         client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, shuffle_endpoints=spreads)
         client._inner._context.is_transient = True  # noqa: SLF001
@@ -109,6 +110,7 @@ class Settings:
         return f"{error}; {advice}" if advice else str(error)
 
     def _describe_missing_quorum(self, endpoint: str) -> str | None:
+        """Ask the node at `endpoint` which voters it cannot reach. Return None if it has a quorum, or on an error."""
         url = f"https://{endpoint}" if "https://" in self.endpoints.lower() else endpoint
         timeout_s = min(self.timeout_s, diagnosis.TIMEOUT_S)
         try:
@@ -147,7 +149,7 @@ class ErrorHandlingGroup(SectionedGroup):
         sys.exit(code)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the global options, wherever they stand."""
+        """Parse the global options, which may come before or after the command's name."""
         return super().parse_args(ctx, move_global_options_first(self, args))
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -178,7 +180,7 @@ class ErrorHandlingGroup(SectionedGroup):
 
 
 def _may_have_written() -> bool:
-    """Return whether the running command has connected, and is not known to only read."""
+    """Return whether the running command may have changed data: it has connected, and is no read or dry run."""
     command = denials.connected_command()
     if command is None or command.params.get("dry_run"):
         return False
@@ -186,13 +188,14 @@ def _may_have_written() -> bool:
 
 
 def _advise_on_option(error: click.NoSuchOption) -> str:
+    """Return a hint to write `--` if an unknown option was probably meant as an argument, and otherwise ""."""
     if error.ctx is not None and any(param.name == "command" for param in error.ctx.command.params):
         return " Write -- before a COMMAND that has options"
     return " Write -- before a negative number" if error.option_name[1:].isdigit() else ""
 
 
 def prefix_hint(key: bytes) -> str:
-    """Explain why a KEY that looks like a directory or a pattern has matched nothing."""
+    """Return a hint to use `--prefix` if `key` looks like a folder or a pattern, and otherwise ""."""
     if not key.endswith((b"/", b"*")):
         return ""
     stem = shlex.quote(preview(key.rstrip(b"*")))
@@ -200,7 +203,7 @@ def prefix_hint(key: bytes) -> str:
 
 
 def print_error(text: str) -> None:
-    """Print `text` as a single line on stderr. A failure to do so is ignored, so that the exit code stays true."""
+    """Print `text` as one line on stderr. A failure to print is ignored, so that it cannot change the exit code."""
     one_line = " ".join(line.strip() for line in text.splitlines())
     try:
         click.echo(f"kv-client: {one_line}", err=True)
@@ -231,7 +234,7 @@ def fail(code: ExitCode, text: str) -> NoReturn:
 
 
 def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
-    """Print the error of each endpoint that has one, and exit if there was any."""
+    """Print each error that is not None, and exit with `ExitCode.FAILED` if there was any."""
     texts = [str(error) for error in errors if error is not None]
     for text in texts:
         print_error(text)
@@ -241,13 +244,13 @@ def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
 
 def run_writes(settings: Settings, writes: Sequence[Callable[[], object]]) -> None:
     """Make several writes in order. A failure after the first exits as an unknown outcome, since some were applied."""
-    for done, write in enumerate(writes):
+    for applied_count, write in enumerate(writes):
         try:
             write()
         except KvError as error:
-            if not done:
+            if not applied_count:
                 raise
-            progress = f"{done} of {len(writes)} changes were applied, so run the command again"
+            progress = f"{applied_count} of {len(writes)} changes were applied, so run the command again"
             fail(ExitCode.UNKNOWN_OUTCOME, f"{settings.explain(error)}; {progress}")
 
 
@@ -262,17 +265,20 @@ def signal_of(interrupt: KeyboardInterrupt) -> int:
 
 
 def exit_by_signal(interrupt: KeyboardInterrupt) -> NoReturn:
-    """End the process with the signal that interrupted it. After a mere exit code, a shell script would continue."""
+    """End the process with the signal that interrupted it.
+
+    If the process merely exited with a code, a shell script that runs it would continue with its next line.
+    """
     number = signal_of(interrupt)
     if sys.platform != "win32":
         if number != signal.SIGKILL:
             signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
-    sys.exit(SIGNAL_EXIT_BASE + number)  # the first process of a container does not die of signals
+    sys.exit(SIGNAL_EXIT_BASE + number)  # reached on Windows, and as PID 1 of a container, which survives the signal
 
 
 def exit_after_broken_pipe() -> NoReturn:
-    """Exit silently, as a program that SIGPIPE has ended."""
+    """Exit without a message, with the code that a shell reports for a program killed by SIGPIPE."""
     _silence(sys.stdout)
     sys.exit(ExitCode.BROKEN_PIPE)
 
@@ -309,7 +315,7 @@ COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metava
 
 
 def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
-    """Raise a usage error if a change would cover every key, as after an unset shell variable, without `--all`."""
+    """Raise a usage error for an empty prefix without `--all`. An unset shell variable could otherwise hit all keys."""
     if not prefix and not allows_all:
         raise click.UsageError("the prefix is empty, so it matches every key; if you mean that, add --all")
 
@@ -317,8 +323,8 @@ def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
 def to_folder(prefix: bytes) -> bytes:
     """Return the prefix of the keys in a folder.
 
-    A name that ends with a letter or digit gets a "/", so that `app` does not cover `app2/`. A final "*" prevents that,
-    and is dropped: `app*` selects what `del --prefix app` deletes.
+    A name that ends with a letter or digit gets a "/", so that `app` does not cover `app2/`. A final "*" asks for the
+    plain prefix instead: `app*` becomes `app`.
     """
     if prefix.endswith(b"*"):
         return prefix[:-1]

@@ -15,6 +15,7 @@ from kvclient.options import ClientOptions, read_password
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 
+# The help text of each option, by the name of its field in `CredentialOptions`.
 _OPTIONS: Final = {
     "cacert": "CA certificates that verify the servers. Enables TLS.",
     "cert": "Client certificate. Enables TLS.",
@@ -54,7 +55,7 @@ class CredentialOptions:
             raise click.UsageError(str(error)) from None
 
     def public_arguments(self) -> list[str]:
-        """Return these options as arguments that work in any directory, without the password."""
+        """Return these options as arguments for a suggested command line: with absolute paths, and no password."""
         arguments = ["--user", self.user.partition(":")[0]] if self.user else []
         files = {"--cacert": self.cacert, "--cert": self.cert, "--key": self.key, "--password-file": self.password_file}
         for flag, path in files.items():
@@ -64,6 +65,7 @@ class CredentialOptions:
 
     @functools.cached_property
     def _user_and_password(self) -> tuple[str, str]:
+        """The user's name and password. They are cached, so that the user is prompted only once."""
         name, colon, password = (self.user or "").partition(":")
         if colon:
             return name, password

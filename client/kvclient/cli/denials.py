@@ -1,4 +1,8 @@
-"""Adds the user and the keys to a permission error. The server cannot, because etcd's clients match its exact text."""
+"""Adds the user and the keys to the message of a permission error.
+
+The server cannot add them, because etcd's clients recognize the error by its exact text. Instead, a running command
+records what it does with `note_command` and `note_keys`. If it is denied, the error handler calls `describe`.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -8,7 +12,7 @@ import click
 from kvclient.cli.credentials import CredentialOptions
 from kvclient.model.keys import to_printable
 
-# Keys of `Context.meta`.
+# Keys of click's `Context.meta`, a dictionary that all nested contexts share.
 _COMMAND: Final = "kvclient.command"
 _KEYS: Final = "kvclient.keys"
 
@@ -16,13 +20,13 @@ _NAMED_KEYS_MAX: Final = 10
 
 
 def note_command() -> None:
-    """Remember the running command, whose context has ended by the time that its error is reported."""
+    """Remember the running command's click context, which is no longer current when an error is reported."""
     ctx = click.get_current_context()
     ctx.meta[_COMMAND] = ctx
 
 
 def connected_command() -> click.Context | None:
-    """Return the context of the command that `note_command` has seen, if any."""
+    """Return the context that `note_command` saved when the command connected, or None if it has not connected."""
     return click.get_current_context().meta.get(_COMMAND)
 
 
@@ -59,6 +63,7 @@ def _describe_keys(keys: list[tuple[bytes, bool]]) -> str:
 
 
 def _keys_in_arguments(ctx: click.Context) -> list[tuple[bytes, bool]]:
+    """Infer the (key, is_prefix) pairs of a command from the names of its parameters."""
     match ctx.params:
         case {"key": bytes(key)}:
             return [(key, bool(ctx.params.get("prefix")))]

@@ -1,4 +1,4 @@
-"""Looks for the cause after a request has failed, so that the error can say what to do."""
+"""Looks for the cause of a failed request, so that `kv-client` can suggest a remedy (see `Settings.explain`)."""
 
 import os
 import socket
@@ -11,18 +11,20 @@ from kvclient._connection.process import start_thread
 from kvclient.model.results import Member
 
 TIMEOUT_S: Final = 1.0  # short, because a diagnosis delays the error message
+
+# Nodes that share a machine serve clients on ports 2379, 2389, 2399 and so on by default. This many are probed.
 _LOCAL_NODES: Final = 5
 _PORTS_PER_LOCAL_NODE: Final = 10
 
 
 def advise_on_default_endpoint() -> str | None:
-    """Say how to name the cluster, given that nothing listens at the default endpoint."""
+    """Return advice for when nothing listens at the default endpoint. It names any other local nodes that answer."""
     host, first_port = split_endpoint(DEFAULT_ENDPOINT)
     advice = "this is the default address: start kv-server, or name your nodes with --endpoints or KV_ENDPOINTS"
     ports = (first_port + _PORTS_PER_LOCAL_NODE * index for index in range(1, _LOCAL_NODES))
-    others = [f"{host}:{port}" for port in ports if is_listening(f"{host}:{port}")]
-    if others:
-        endpoints = ",".join([DEFAULT_ENDPOINT, *others])
+    live_endpoints = [f"{host}:{port}" for port in ports if is_listening(f"{host}:{port}")]
+    if live_endpoints:
+        endpoints = ",".join([DEFAULT_ENDPOINT, *live_endpoints])
         advice += f". For the nodes that run on this machine: export KV_ENDPOINTS={endpoints}"
     return advice
 
@@ -30,16 +32,16 @@ def advise_on_default_endpoint() -> str | None:
 def describe_missing_quorum(members: Sequence[Member]) -> str | None:
     """Name the voters that the responding node cannot reach, or return None if it reaches a quorum."""
     voters = [member for member in members if member.role in ("leader", "voter")]
-    missing = [member for member in voters if not member.release]  # only a connected member's release is known
-    reachable = len(voters) - len(missing)
+    missing_voters = [member for member in voters if not member.release]  # only a connected member's release is known
+    reachable_count = len(voters) - len(missing_voters)
     quorum = len(voters) // 2 + 1
-    is_etcd = not any(member.release for member in members)
-    if is_etcd or reachable >= quorum:
+    is_etcd = not any(member.release for member in members)  # etcd reports no releases
+    if is_etcd or reachable_count >= quorum:
         return None
-    names = (f"node {member.member_id} ({member.peer_urls[0].rpartition('://')[2]})" for member in missing)
+    names = (f"node {member.member_id} ({member.peer_urls[0].rpartition('://')[2]})" for member in missing_voters)
     return (
-        f"{reachable} of {len(voters)} voters reachable from this node; a quorum is {quorum}. "
-        f"Missing: {', '.join(names)}. Start or reconnect {quorum - reachable} of them"
+        f"{reachable_count} of {len(voters)} voters reachable from this node; a quorum is {quorum}. "
+        f"Missing: {', '.join(names)}. Start or reconnect {quorum - reachable_count} of them"
     )
 
 

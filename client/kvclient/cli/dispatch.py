@@ -10,7 +10,7 @@ import click
 
 
 class LazyCommands(UserDict[str, Any]):
-    """Maps names to commands, and imports each command's module on first use, so that none slows down the others.
+    """Maps names to commands. A command's module is imported on first use, which keeps start-up fast.
 
     Args:
         modules: For each module of this package, the names of its commands, separated by spaces.
@@ -23,7 +23,7 @@ class LazyCommands(UserDict[str, Any]):
                 self.data[name] = module
 
     def __getitem__(self, name: str) -> click.Command:
-        entry: click.Command | str = self.data[name]
+        entry: click.Command | str = self.data[name]  # a command that click added, or the name of a module
         if isinstance(entry, click.Command):
             return entry
         module = importlib.import_module(f"kvclient.cli.{entry}")
@@ -34,35 +34,38 @@ class LazyCommands(UserDict[str, Any]):
 def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> list[str]:
     """Move the options of `root` ahead of the command's name, which is the only place where click accepts them.
 
-    Options after `--`, or after the name of a program to run, stay in place: they may be meant for that program.
+    For example, `get KEY -o json` becomes `-o json get KEY`. Options after `--`, or after the name of a program to run,
+    stay in place, because they may be meant for that program.
     """
-    moved: list[str] = []
-    kept: list[str] = []
-    command: click.Command = root
-    position = 0  # among the arguments of `command`
+    global_options: list[str] = []
+    other_words: list[str] = []
+    command: click.Command = root  # the innermost subcommand named so far
+    position = 0  # how many positional arguments of `command` have been seen
     words = iter(arguments)
     for word in words:
         is_option = word.startswith("-") and word != "-"
         if word == "--" or (not is_option and _is_program(command, position)):
             rest = list(words)
             _check_arguments_before_program(command, position, rest)
-            kept += [word, *rest]
+            other_words += [word, *rest]
         elif is_option:
             flag = word.partition("=")[0] if word.startswith("--") else word[:2]
             owner = next((candidate for candidate in (command, root) if _takes_value(candidate, flag)), None)
-            needs_value = owner is not None and word == flag
+            needs_value = owner is not None and word == flag  # not for `--flag=value` or `-ovalue`
             value = list(islice(words, 1)) if needs_value else []
             if owner is root and needs_value and not value:
-                return [word]  # click reports the missing value; a moved option would take the command's name for it
-            destination = moved if owner is root else kept
+                # Let click report the missing value. If the option were moved, the command's name would become its
+                # value.
+                return [word]
+            destination = global_options if owner is root else other_words
             destination.extend([word, *value])
         else:
-            kept.append(word)
+            other_words.append(word)
             if isinstance(command, click.Group):
                 command = command.commands.get(word, command)
             else:
                 position += 1
-    return moved + kept
+    return global_options + other_words
 
 
 def _takes_value(command: click.Command, flag: str) -> bool:
@@ -74,15 +77,18 @@ def _argument_names(command: click.Command) -> list[str]:
 
 
 def _is_program(command: click.Command, position: int) -> bool:
+    """Return whether the positional argument at `position` is COMMAND, the user's program to run."""
     return _argument_names(command)[position:] == ["command"]
 
 
 def _check_arguments_before_program(command: click.Command, position: int, rest: list[str]) -> None:
     """Refuse `elect NAME -- ./server`, which click would read as the VALUE ./server and no program."""
     names = _argument_names(command)[position:]
-    if "command" not in names or position == 0:  # a careful script writes -- before all arguments
+    if "command" not in names or position == 0:  # `--` before all arguments only protects those that begin with a dash
         return
-    missing = names[: names.index("command")]
-    escapes_a_dash = any(word.startswith("-") for word in rest[: len(missing)])
-    if missing and rest and not escapes_a_dash:
-        raise click.UsageError(f"{command.name} needs {' and '.join(missing).upper()} before --, and COMMAND after it")
+    missing_names = names[: names.index("command")]
+    escapes_a_dash = any(word.startswith("-") for word in rest[: len(missing_names)])
+    if missing_names and rest and not escapes_a_dash:
+        raise click.UsageError(
+            f"{command.name} needs {' and '.join(missing_names).upper()} before --, and COMMAND after it"
+        )

@@ -1,4 +1,4 @@
-"""`kv-client cas` and `kv-client edit`: change a value only if it still is what the user saw."""
+"""`kv-client cas` and `kv-client edit`, which write a key only if it still has the value that the user expects."""
 
 import os
 import re
@@ -47,21 +47,25 @@ def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bo
     old = None if absent else values[0]
     new = values[-1]
 
-    result, found = _swap(settings.connect(), key, old, new, keeps_lease=keep_ttl)
+    result, previous_kv = _swap(settings.connect(), key, old, new, keeps_lease=keep_ttl)
     render.print_cas(result, settings.output)
     if not result.succeeded:
-        if found is None:
+        if previous_kv is None:
             fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
-        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {preview(key)} is {preview(found.value)}")
-    if found is not None and found.lease and not keep_ttl:
+        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {preview(key)} is {preview(previous_kv.value)}")
+    if previous_kv is not None and previous_kv.lease and not keep_ttl:
         print_error(f"warning: {preview(key)} had a TTL or a lease, and is now permanent; --keep-ttl prevents that")
 
 
 def _swap(
     client: Client, key: bytes, old: bytes | None, new: bytes, *, keeps_lease: bool
 ) -> tuple[TxnResult, KeyValue | None]:
-    """Write `new` if the value is `old`, where None means absent. Return the result, and the key as it was found."""
-    lease = 0
+    """Write `new` if the key's value is `old`. An `old` of None requires that the key is absent.
+
+    Returns:
+        The transaction's result with only its last operation, and the key as it was before, or None if it was absent.
+    """
+    lease = 0  # first assume that the key has no lease
     while True:
         is_unchanged = Compare.absent(key) if old is None else Compare.value(key) == old
         transaction = client.txn().when(is_unchanged)
@@ -71,10 +75,10 @@ def _swap(
 
         read = result.results[0]
         assert isinstance(read, RangeResult)
-        found = next(iter(read), None)
-        if result.succeeded or found is None or found.value != old:
-            return replace(result, results=result.results[-1:]), found
-        lease = found.lease  # only the lease comparison failed, so try again with the key's actual lease
+        previous_kv = next(iter(read), None)
+        if result.succeeded or previous_kv is None or previous_kv.value != old:
+            return replace(result, results=result.results[-1:]), previous_kv
+        lease = previous_kv.lease  # only the lease comparison failed, so try again with the key's actual lease
 
 
 @click.command()
@@ -105,7 +109,7 @@ def edit(settings: Settings, key: bytes) -> None:
     has_succeeded = _run_editor(path)
     new = _read_draft(path, old)
 
-    is_unsaved = new not in (old, b"")
+    is_unsaved = new not in (old, b"")  # whether the file holds work that must not be deleted
     try:
         if not has_succeeded:
             fail(ExitCode.NEGATIVE_RESULT, "the editor failed, so nothing was written; VISUAL or EDITOR selects it")
@@ -115,9 +119,13 @@ def edit(settings: Settings, key: bytes) -> None:
         if not new:
             fail(ExitCode.NEGATIVE_RESULT, "the file is empty, so nothing was written; use del KEY, or put KEY ''")
         expected = None if current is None else old
-        result, found = _swap(client, key, expected, new, keeps_lease=True)
+        result, previous_kv = _swap(client, key, expected, new, keeps_lease=True)
         if not result.succeeded:
-            change = "was deleted or expired" if found is None else f"was changed in revision {found.mod_revision}"
+            change = (
+                "was deleted or expired"
+                if previous_kv is None
+                else f"was changed in revision {previous_kv.mod_revision}"
+            )
             fail(ExitCode.NEGATIVE_RESULT, f"{preview(key)} {change} while you edited it, so nothing was written")
         is_unsaved = False
     finally:

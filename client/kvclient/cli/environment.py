@@ -14,7 +14,8 @@ from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, 
 from kvclient.cli.processes import replace_process
 from kvclient.model.results import KeyValue
 
-# Keeps a setting such as `path` from breaking the command by accident. No list could stop a hostile writer.
+# Keys never set these variables, so that a key such as `app/path` cannot break the command by accident. This is no
+# defense against a hostile writer, who could use many other variables.
 _PROTECTED: Final = ("PATH", "LD_PRELOAD", "LD_LIBRARY_PATH", "DYLD_INSERT_LIBRARIES", "DYLD_LIBRARY_PATH")
 _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's MAX_ARG_STRLEN, less "=" and NUL
 
@@ -72,6 +73,7 @@ def exec_(
 
 
 def _variable_name(path: str, *, separator: str, keep_names: bool) -> str:
+    """Convert the part of a key after its folder to a variable's name: by default, `db/host` to `DB_HOST`."""
     if not keep_names:
         path = re.sub(r"[^\w/]", "_", path).upper()
     name = path.replace("/", separator)
@@ -79,19 +81,20 @@ def _variable_name(path: str, *, separator: str, keep_names: bool) -> str:
 
 
 def _read_variables(client: Client, folders: Sequence[bytes], to_name: Callable[[str], str]) -> dict[str, str]:
+    """Read all folders at one revision, and return the variables. Later folders override earlier folders."""
     revision = client.get(folders[0], prefix=True, count_only=True).revision
-    sources: dict[str, KeyValue] = {}
+    kv_by_name: dict[str, KeyValue] = {}
     for folder in folders:
-        layer: dict[str, KeyValue] = {}
+        folder_kvs: dict[str, KeyValue] = {}
         for name, kv in _name_usable_keys(client.scan(folder, revision=revision), folder, to_name):
-            if name in layer:
-                keys = f"{preview(layer[name].key)} and {preview(kv.key)}"
+            if name in folder_kvs:
+                keys = f"{preview(folder_kvs[name].key)} and {preview(kv.key)}"
                 fail(ExitCode.FAILED, f"{keys} would both be {name}; rename one")
-            layer[name] = kv
-        if not layer:
+            folder_kvs[name] = kv
+        if not folder_kvs:
             fail(ExitCode.NEGATIVE_RESULT, f"no usable key begins with {preview(folder)}, so the command was not run")
-        sources |= layer
-    return {name: _decode(kv.value) for name, kv in sources.items()}
+        kv_by_name |= folder_kvs
+    return {name: _decode(kv.value) for name, kv in kv_by_name.items()}
 
 
 def _name_usable_keys(

@@ -1,4 +1,12 @@
-"""`kv-client export` and `kv-client import`: copy keys to and from files."""
+"""`kv-client export` and `kv-client import`: copy keys to and from files.
+
+`kvclient.cli.formats` converts between files and keys. JSON Lines has one key per line, and the other formats hold a
+*tree* of nested settings. Several files are *layers*: later files override earlier files. An export writes only the
+last file, and calls the earlier files *bases*.
+
+An import normally builds one plan in memory (`_import_at_once`). A single JSON Lines file without `--prune` is instead
+read and written in *steps* of limited size (`_import_stream`).
+"""
 
 import sys
 import threading
@@ -34,7 +42,8 @@ from kvclient.model.results import KeyValue
 
 
 def _single_document(_context: click.Context, _option: click.Parameter, numbers: tuple[int, ...]) -> int | None:
-    if len(numbers) > 1:  # if only the last counted, --prune would delete the settings of the others
+    # Click would use only the last, and --prune would then delete the settings of the other documents.
+    if len(numbers) > 1:
         raise click.UsageError("--document can be given only once; to merge documents, put each in a file of its own")
     return numbers[0] if numbers else None
 
@@ -152,7 +161,10 @@ def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, 
 
 @contextmanager
 def _export_progress(total: int) -> Iterator[Callable[[], None]]:
-    """Yield a function that counts one key. Only a terminal gets a bar, since even a hidden one is slow."""
+    """Yield a function that advances the progress bar by one key.
+
+    Without a terminal no bar is created, because even a disabled bar slows down the export.
+    """
     if sys.stderr is None or not sys.stderr.isatty():
         yield lambda: None
         return
@@ -162,6 +174,7 @@ def _export_progress(total: int) -> Iterator[Callable[[], None]]:
 
 
 def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
+    """Write the keys without a lease as JSON Lines, as they arrive."""
     is_empty = True
     with files.open_output(file) as output:
         try:
@@ -182,6 +195,7 @@ def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
 def _export_tree(
     kvs: list[KeyValue], prefix: bytes, file: str, file_format: str, document: int | None, *, bases: list[Table]
 ) -> None:
+    """Create or update a YAML or JSON file with the keys that have no lease."""
     values = {kv.key: kv.value for kv in kvs if not kv.lease}
     temporary_keys = {kv.key for kv in kvs if kv.lease}
     try:
@@ -209,6 +223,7 @@ def _export_tree(
 
 
 def _report_no_keys(prefix: bytes, file: str) -> None:
+    """Handle an export without keys: exit rather than empty an existing file, and otherwise at most warn."""
     if files.has_contents(file):
         fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
     if prefix:  # the user may have passed a file name as PREFIX
@@ -282,16 +297,16 @@ def import_(
     name = " with ".join(source.name for source in sources)
 
     values: dict[bytes, bytes] = {}
-    streamed_lines = 0
+    streamed_line_count = 0
     can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
     if can_stream:
-        with _reading(name):  # finds any error before a write
-            streamed_lines = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
+        with _reading(name):  # parse the whole file first, so that a malformed line prevents all writes
+            streamed_line_count = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
     else:
         values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
 
-    if streamed_lines:
-        tally = _import_stream(settings, sources[0].file, streamed_lines, dry_run=dry_run, show_values=show_values)
+    if streamed_line_count:
+        tally = _import_stream(settings, sources[0].file, streamed_line_count, dry_run=dry_run, show_values=show_values)
     elif values:
         tally = _import_at_once(
             settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, show_values=show_values, in_steps=in_steps
@@ -308,12 +323,15 @@ def import_(
 
 
 class _Source(NamedTuple):
+    """An open input file."""
+
     name: str  # for messages
     file: IO[bytes]
     file_format: str
 
 
 def _open_source(path: str, file_format: str | None) -> _Source:
+    """Open a file until the command ends, and detect its format unless `file_format` is given."""
     name = "standard input" if path == "-" else path
     with _reading(name):
         file = click.get_current_context().with_resource(files.open_input(path))
@@ -354,13 +372,14 @@ def _import_at_once(
     show_values: bool,
     in_steps: bool,
 ) -> "_Tally":
+    """Plan the whole import, show the plan, ask before deleting any key, and commit."""
     if not folder and not prune:
         denials.note_keys((key, False) for key in values)
     put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
     plan = put(dry_run=True)
 
-    deleted = sum(item.new is None for item in plan.differences)
-    question = f"Import, and delete {plans.count_keys(deleted)}?" if deleted and not yes else None
+    deleted_count = sum(item.new is None for item in plan.differences)
+    question = f"Import, and delete {plans.count_keys(deleted_count)}?" if deleted_count and not yes else None
     folder = folder or undo.common_folder([item.key for item in plan.differences])
     with undo.reporting_partial_change(settings, folder, prefix=True):
         plan = plans.show_and_commit(
@@ -372,14 +391,14 @@ def _import_at_once(
 
 
 def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool, show_values: bool) -> "_Tally":
-    """Import `count` JSON Lines with one plan for each step, so that the memory does not grow with their number."""
+    """Import a JSON Lines file of `count` keys, with a separate plan for each step, so that memory use is bounded."""
     client = settings.connect()
     tally = _Tally()
     source.seek(0)
     with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
         task = progress.add_task("import", total=count, note="")
         if dry_run or settings.output == "json":
-            progress.live.stop()  # it would divert standard output to the terminal
+            progress.live.stop()  # a live progress bar would divert standard output to the terminal
 
         try:
             for step in split_into_steps(formats.parse_lines(source, b""), lambda pair: pair):
@@ -407,8 +426,8 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
 class _Tally:
     """The changes that an import has made so far, over all its plans."""
 
-    folder: bytes | None = None  # holds all changed keys
-    count: int = 0
+    folder: bytes | None = None  # a prefix of all changed keys, for the undo command; None before the first key
+    count: int = 0  # keys that were changed, or would be in a dry run
     revisions: list[int] = field(default_factory=list)
 
     def cover(self, keys: list[bytes]) -> None:
@@ -423,6 +442,7 @@ class _Tally:
         return undo.undo_command(settings, self.folder or b"", self.revisions, prefix=True)
 
     def report(self, settings: Settings) -> None:
+        """Print a summary with the undo command, unless the output is JSON."""
         if settings.output == "json":
             return
         if self.revisions:

@@ -14,13 +14,13 @@ import click
 
 from kvclient.cli.common import ExitCode, fail
 
-_SPOOL_MEMORY_BYTES: Final = 16 << 20
+_SPOOL_MEMORY_BYTES: Final = 16 << 20  # a larger copy of a pipe goes to disk
 _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
 
 
 @contextmanager
 def open_input(path: str) -> Iterator[IO[bytes]]:
-    """Open a file so that it can be read twice. A pipe is copied, if need be to a temporary file."""
+    """Open a file, or stdin for `-`, so that it can be read twice. A pipe is copied to memory or a temporary file."""
     if path == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed")
     with click.open_file(path, "rb") as source:
@@ -39,6 +39,7 @@ def has_contents(path: str) -> bool:
 
 
 def _is_stream(path: str) -> bool:
+    """Return whether `path` is standard output, a descriptor, a pipe or anything else but a regular file."""
     if path in _STANDARD_OUTPUT or path.startswith("/dev/fd/"):
         return True
     return os.path.exists(path) and not os.path.isfile(path)
@@ -84,13 +85,14 @@ def _replacing(path: Path, *, keep_mode: bool) -> Iterator[IO[bytes]]:
 
 
 def _copy_permissions(path: Path, descriptor: int, *, keep_mode: bool) -> None:
+    """Give the open file `descriptor` the owner of `path` if possible, and with `keep_mode` its mode too."""
     if sys.platform != "win32" and path.exists():
-        earlier = path.stat()
+        old_status = path.stat()
         with suppress(OSError):  # root may be replacing the file of a service
-            os.fchown(descriptor, earlier.st_uid, earlier.st_gid)
+            os.fchown(descriptor, old_status.st_uid, old_status.st_gid)
         if keep_mode:
             with suppress(OSError):  # some file systems have no modes
-                os.fchmod(descriptor, earlier.st_mode)
+                os.fchmod(descriptor, old_status.st_mode)
 
 
 def _move(source: Path, path: Path) -> None:
@@ -103,7 +105,11 @@ def _move(source: Path, path: Path) -> None:
 
 
 def _overwrite(source: Path, path: Path) -> None:
-    """Copy `source` into the existing file `path`. Extend `path` first, so that a full disk leaves its old contents."""
+    """Copy `source` into the existing file `path`.
+
+    The bytes beyond the old size are appended first. If the disk is full, that step fails before any of the old
+    contents have been overwritten.
+    """
     old_size = path.stat().st_size
     with source.open("rb") as contents:
         contents.seek(old_size)

@@ -1,4 +1,4 @@
-"""The `kv-client group` commands."""
+"""The `kv-client group` commands, for service discovery. A member of a group is a key with a lease."""
 
 from functools import partial
 
@@ -61,17 +61,20 @@ def join(
     """
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
-    members = settings.connect(spreads=not keep_endpoint_order).group(name, ttl)
-    code = 0
+    named_group = settings.connect(spreads=not keep_endpoint_order).group(name, ttl)
+    exit_code = 0
     with until_interrupted(), interrupt_on_termination():
-        with members.join(data, member_id=member_id) as member:
+        with named_group.join(data, member_id=member_id) as member:
             if command:
-                leave = partial(member.__exit__, KeyboardInterrupt)  # unlike `release`, waits only briefly in an outage
-                code = run_while_held(command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_ending=leave)
+                # Leave as an interrupted `with` block does. Unlike `release`, that waits only briefly in an outage.
+                leave = partial(member.__exit__, KeyboardInterrupt)
+                exit_code = run_while_held(
+                    command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_ending=leave
+                )
             else:
                 click.echo(member.member_id)
                 member.wait_until_lost()
-        exit_like_command(code)
+        exit_like_command(exit_code)
 
 
 @group.command(name="list")
@@ -88,9 +91,9 @@ def list_(settings: Settings, name: bytes, *, watch: bool, keep_endpoint_order: 
     Example:
       kv-client group list web
     """
-    named = settings.connect(spreads=watch and not keep_endpoint_order).group(name)
+    named_group = settings.connect(spreads=watch and not keep_endpoint_order).group(name)
     with until_interrupted():
-        listings = named.watch() if watch else [named.members()]
+        listings = named_group.watch() if watch else [named_group.members()]
         for index, members in enumerate(listings):
             if index and settings.output != "json":
                 click.echo()

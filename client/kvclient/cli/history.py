@@ -1,4 +1,4 @@
-"""The `kv-client` commands that look back and undo: history, diff and rollback."""
+"""The `kv-client` commands that show and undo past changes: history, diff and rollback."""
 
 from functools import partial
 from typing import Final
@@ -31,10 +31,10 @@ _FOLDER_OPTION: Final = click.option(
 
 
 def _select(key: bytes, *, prefix: bool) -> bytes:
-    """Return the key or prefix that KEY means, which is the same as for import and export."""
+    """Validate the KEY argument, and return the key or prefix that it selects. A prefix means a folder."""
     check_key(key, prefix=prefix)
     selected = to_folder(key) if prefix else key
-    denials.note_keys([(selected, prefix)])
+    denials.note_keys([(selected, prefix)])  # for the hint in case permission is denied
     return selected
 
 
@@ -98,7 +98,8 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
 
 
 def _warn_if_compacted(client: Client, key: bytes, since: Moment) -> None:
-    # A revision is checked by reading the first key of the namespace, and the user may be limited to `key`.
+    # `revision_at` reads the first key of its namespace. Use `key` as the namespace, because the user may have no
+    # permission for other keys.
     try:
         client.namespace(key).revision_at(since)
     except Compacted as error:
@@ -222,6 +223,7 @@ def rollback(
 
 
 def _explain_unchanged(client: Client, key: bytes) -> str:
+    """Return a hint on why a rollback of one key changed nothing, to append to the message. It may be empty."""
     (kv,) = client.get_many([key])
     if kv is None:
         return "; for the keys of a folder, add --prefix"

@@ -1,4 +1,7 @@
-"""The `kv-client lease`, `lock` and `elect` commands."""
+"""The `kv-client lease`, `lock` and `elect` commands.
+
+`lock` and `elect` run the user's command through `kvclient.cli.processes`, which stops it if the lease is lost.
+"""
 
 import time
 from random import SystemRandom
@@ -234,7 +237,11 @@ def elect(
 
 
 def _stand_by(election: Election, value: bytes) -> Lock:
-    """Campaign until elected, through any outage that begins after the candidate has joined the queue."""
+    """Campaign until elected, and return the leadership.
+
+    Connection errors are raised at first, since the endpoints may be wrong. A lost lease proves that the candidate had
+    reached the cluster, so from then on they are retried.
+    """
     has_queued = False
     while True:
         try:
@@ -249,12 +256,13 @@ def _stand_by(election: Election, value: bytes) -> Lock:
 
 
 def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> None:
-    code = 0
+    """Hold a lock or a leadership while `command` runs, and exit as it did. Without a command, hold it indefinitely."""
+    exit_code = 0
     with named_lock:
         if command:
             environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
-            code = run_while_held(command, environment, named_lock)
+            exit_code = run_while_held(command, environment, named_lock)
         else:
             click.echo(named_lock.key)
             named_lock.wait_until_lost()
-    exit_like_command(code)
+    exit_like_command(exit_code)

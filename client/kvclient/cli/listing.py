@@ -1,4 +1,7 @@
-"""`kv-client ls`: one level of keys, with "/" separating folders."""
+"""`kv-client ls`, which lists one level of keys, treating "/" as the separator of folders.
+
+With the keys `app/db/host`, `app/db/port` and `app/name`, the folder `app/` has two *entries*: `db/` and `name`.
+"""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -12,7 +15,9 @@ from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 
-_KEYS_PER_ENTRY: Final = 16  # reading about this many keys of a subfolder costs less than a request that skips them
+# The keys to request for each expected entry. Reading about this many keys of a subfolder costs less than another
+# request that skips them.
+_KEYS_PER_ENTRY: Final = 16
 _PAGE_KEYS_MAX: Final = 1000
 
 
@@ -35,10 +40,10 @@ def ls(settings: Settings, folder: bytes) -> None:
     client = settings.connect()
     prefix = folder.removesuffix(b"/") + b"/" if folder else b""
     names = _list_folder(client, prefix)
-    first = next(names, None)
-    if first is None and folder != prefix and _is_readable_key(client, folder):
-        first = folder
-    names = chain([first] if first else [], names)
+    first_name = next(names, None)
+    if first_name is None and folder != prefix and _is_readable_key(client, folder):
+        first_name = folder  # the argument names a key, not a folder
+    names = chain([first_name] if first_name else [], names)
 
     if settings.output == "json":
         entries = []
@@ -49,7 +54,7 @@ def ls(settings: Settings, folder: bytes) -> None:
     else:
         for name in names:
             click.echo(to_printable(name))
-    if folder and first is None:
+    if folder and first_name is None:
         fail(ExitCode.NEGATIVE_RESULT, f"no key begins with {preview(prefix)}")
 
 
@@ -64,7 +69,7 @@ def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:
     """Yield the full names of the keys and subfolders, in order."""
     end = prefix_range(folder).range_end if folder else None
     start = folder
-    revision = 0
+    revision = 0  # the latest; later pages are read at the first page's revision
     limit = _KEYS_PER_ENTRY
     while True:
         page = client.range(start, end, revision=revision, limit=limit, keys_only=True)

@@ -18,7 +18,8 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.suggestions import SuggestingGroup
 
-_HASH_ATTEMPTS: Final = 5  # a busy store at its quota compacts several times a second
+# A compaction can make the hashes incomparable, and a busy store at its quota compacts several times a second.
+_HASH_ATTEMPTS: Final = 5
 
 
 @click.command()
@@ -113,7 +114,7 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
         hashes = maintenance.hash_kv(rev)
         answers = {(item.compact_revision, item.hash) for item in hashes if item.error is None}
         compact_revisions = {compact_revision for compact_revision, _ in answers}
-        is_corrupt = len(answers) > len(compact_revisions)
+        is_corrupt = len(answers) > len(compact_revisions)  # two different hashes have the same compact revision
         is_comparable = len(compact_revisions) <= 1
         if is_corrupt or is_comparable:
             break

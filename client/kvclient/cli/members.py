@@ -9,7 +9,7 @@ from kvclient.cli.common import Settings
 from kvclient.cli.suggestions import SuggestingGroup
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
-_NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # kvstore ids fit in 31 bits; those of a real etcd cluster need 64
+_NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # kvstore's ids fit in 31 bits; `_ID` also accepts etcd's 64-bit ids
 _member_id_argument = click.argument("member_id", type=_ID, metavar="ID")
 
 

@@ -1,4 +1,7 @@
-"""How `kv-client import` and `rollback` change many keys: show the plan, ask, and commit it."""
+"""Shows a plan, asks for confirmation and commits the plan, for `kv-client import` and `rollback`.
+
+The plan comes from a dry run. `kv-client diff` also uses the functions that print differences.
+"""
 
 import difflib
 import sys
@@ -13,9 +16,9 @@ from kvclient.cli.common import ExitCode, fail, preview, print_error
 from kvclient.model.keys import to_printable
 from kvclient.model.results import KeyValue
 
-_COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}
-_MATCHED_LINES_MAX: Final = 5000  # difflib takes quadratic time
-_NAMED_KEYS_MAX: Final = 10
+_COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}  # by the first character of a diff's line
+_MATCHED_LINES_MAX: Final = 5000  # a longer value is shown as wholly replaced, because difflib takes quadratic time
+_NAMED_KEYS_MAX: Final = 10  # in the message about keys that were left out
 
 
 def _should_show_values(_context: click.Context, _option: click.Parameter, is_given: bool) -> bool:
@@ -39,7 +42,10 @@ IN_STEPS_OPTION: Final = click.option(
 
 
 class TemporaryKeys:
-    """Counts the keys that a command leaves out, and reports them at the end of its `with` block."""
+    """Counts the keys that a command leaves out because they have a TTL or a lease.
+
+    They are reported on stderr at the end of the `with` block.
+    """
 
     def __init__(self) -> None:
         self._count = 0
@@ -68,7 +74,15 @@ def show_and_commit(
     output: str | None,
     show_values: bool,
 ) -> Plan:
-    """Show the result of a dry run, ask any `question`, and call `commit(unchanged_since=...)`. Return the outcome."""
+    """Show `plan`, the result of a dry run, and commit it. Exit if the user declines.
+
+    Args:
+        commit: Makes the changes. It is called with `unchanged_since`, the revision on which `plan` is based.
+        question: The confirmation to ask for, or None to commit without asking.
+
+    Returns:
+        The committed plan, or `plan` itself if it is empty or `dry_run` is set.
+    """
     if plan.differences and output != "json":
         print_plan(plan, show_values=show_values)
         click.echo(_summarize(plan))
@@ -124,7 +138,7 @@ def differences_json(differences: Iterable[Difference], *, show_values: bool = T
 
 
 def print_plan(plan: Plan, *, show_values: bool) -> None:
-    """Print a diff, or else only what happens to each key."""
+    """Print a diff or, without `show_values`, only whether each key is added, changed or deleted."""
     if show_values:
         print_differences(plan.differences)
         return
@@ -165,6 +179,7 @@ def _summarize(plan: Plan) -> str:
 
 
 def _name_keys(first: Iterable[bytes], count: int) -> str:
+    """List the `first` few of `count` keys, as in "a, b and 3 more"."""
     names = [preview(key) for key in first]
     more = f" and {count - len(names)} more" if count > len(names) else ""
     return ", ".join(names) + more
@@ -180,6 +195,7 @@ def _confirm(question: str) -> bool:
 
 
 def _origin(kv: KeyValue | None) -> str:
+    """Say where one side of a diff comes from. A value without a revision comes from the imported file."""
     if kv is None:
         return "absent"
     return f"revision {kv.mod_revision}" if kv.mod_revision else "file"

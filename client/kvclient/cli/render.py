@@ -1,7 +1,8 @@
 """Output formatting for `kv-client`.
 
 The `output` argument is "plain", "json", "table", or None for the command's default. Plain output contains the stored
-bytes unchanged. JSON is one line with etcdctl's field names and with keys and values as in `text_field`.
+bytes unchanged. JSON output is one line, with etcdctl's field names. Unlike in etcdctl, keys and values are text, and
+base64 is used only for bytes that are not UTF-8 (see `text_field`).
 """
 
 import base64
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 PIPE_WIDTH = 10_000  # in characters; wide enough that piped tables are not wrapped
+
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 # "ballot", "decided" and "applied" correspond to etcdctl's raft term, raft index and raft applied index.
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "revision", "size", "version", "release")
@@ -84,7 +86,7 @@ def print_number(field: str, value: int, output: str | None) -> None:
 
 
 def print_group(members: dict[str, bytes], output: str | None) -> None:
-    """Print the escaped id and data of one member per line."""
+    """Print one line per group member, with its id and data. Unprintable bytes are escaped."""
     if output == "json":
         print_json([{"id": member_id, **text_field("value", data)} for member_id, data in members.items()])
         return
@@ -186,6 +188,7 @@ def _permission_json(permission: Permission) -> dict[str, str]:
 
 
 def _describe_keys(permission: Permission) -> str:
+    """Describe the keys that a permission covers. As in etcd, a `range_end` of one zero byte means no upper bound."""
     key = to_printable(permission.key)
     end = permission.range_end
     if not end:
@@ -272,11 +275,18 @@ def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
 
 def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
     """Print one row per prefix."""
-    size = str if output == "plain" else _format_size
+    format_size = str if output == "plain" else _format_size
     rows = []
     document = []
     for usage in results:
-        rows.append([to_printable(usage.prefix), str(usage.keys), size(usage.live_bytes), size(usage.history_bytes)])
+        rows.append(
+            [
+                to_printable(usage.prefix),
+                str(usage.keys),
+                format_size(usage.live_bytes),
+                format_size(usage.history_bytes),
+            ]
+        )
         counts = {"keys": usage.keys, "live_bytes": usage.live_bytes, "history_bytes": usage.history_bytes}
         document.append({**text_field("prefix", usage.prefix), **counts})
     _print_rows(output, document, ("prefix", "keys", "live", "history"), rows)
@@ -294,6 +304,7 @@ def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None
 
 
 def _print_result(output: str | None, document: object, line: bytes) -> None:
+    """Print `document` for JSON output, and `line` for any other output."""
     if output == "json":
         print_json(document)
     else:
@@ -301,7 +312,7 @@ def _print_result(output: str | None, document: object, line: bytes) -> None:
 
 
 def _print_rows(output: str | None, document: object, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print `document` as JSON, or else a table, which for plain output is tab-separated and has no header."""
+    """Print `document` for JSON output, and otherwise `rows`: tab-separated for plain output, or else as a table."""
     if output == "json":
         print_json(document)
     elif output == "plain":

@@ -9,10 +9,10 @@ from kvclient.cli.suggestions import SuggestingGroup
 
 
 class SectionedGroup(SuggestingGroup):
-    """A group whose help has its commands first, by subject, and then its options.
+    """A click group whose help lists the commands by subject, followed by the options.
 
     Args:
-        sections: The names of the commands under each heading, separated by spaces. Without any, they form one list.
+        sections: Maps each heading to its commands' names, separated by spaces. If omitted, all commands form one list.
     """
 
     def __init__(self, *arguments: Any, sections: Mapping[str, str] | None = None, **keywords: Any) -> None:

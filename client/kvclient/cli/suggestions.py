@@ -8,7 +8,8 @@ import click
 
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
-# The suggestion for a name is its first replacement that exists in the group and accepts the other arguments.
+# Maps a name from another tool to candidate commands. The first candidate that exists in the click group and accepts
+# the user's other arguments is suggested.
 _REPLACEMENTS: Final = {
     **dict.fromkeys(("set", "write", "store", "insert"), ("put",)),
     **dict.fromkeys(("read", "cat", "show"), ("get",)),
@@ -28,7 +29,7 @@ _COMMAND_LINE: Final = "kvclient.command_line"  # a key of `Context.meta`
 
 
 class SuggestingGroup(click.Group):
-    """A group that knows other names for its commands. click suggests only similar spellings: `get` for `set`."""
+    """A click group that suggests commands by meaning. click goes by spelling, and would suggest `get` for `set`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Remember the outermost group's arguments, because a suggestion must keep options such as `--endpoints`."""
@@ -42,8 +43,8 @@ class SuggestingGroup(click.Group):
         is_unknown = args[0] not in self.commands and not ctx.resilient_parsing
         corrected = self._correct(args) if is_unknown else None
         if corrected is not None:
-            before = _without_password(ctx.meta[_COMMAND_LINE][: -len(args)])
-            command = shlex.join([str(ctx.find_root().info_name), *before, *corrected])
+            leading_words = _without_password(ctx.meta[_COMMAND_LINE][: -len(args)])
+            command = shlex.join([str(ctx.find_root().info_name), *leading_words, *corrected])
             ctx.fail(f"No such command {args[0]!r}. Did you mean `{command}`?")
         return super().resolve_command(ctx, args)
 
@@ -53,16 +54,16 @@ class SuggestingGroup(click.Group):
         name = " ".join(args[:name_words]).lower()
         rest = args[name_words:]
         candidates = [shlex.split(text) for text in _REPLACEMENTS[name]] if name in _REPLACEMENTS else [[name]]
-        known = [[*words, *rest] for words in candidates if words[0] in self.commands]
-        for words in known:
+        command_lines = [[*words, *rest] for words in candidates if words[0] in self.commands]
+        for words in command_lines:
             if self._accepts(words):
                 return words
-        return known[0] if known else None
+        return command_lines[0] if command_lines else None
 
     def _accepts(self, words: list[str]) -> bool:
-        """Return whether the command `words[0]` has the options in `words`, and finds the arguments that it needs."""
+        """Return whether the command `words[0]` knows all long options in `words`, and gets its required arguments."""
         parameters = self.commands[words[0]].params
-        required = sum(isinstance(param, click.Argument) and param.required for param in parameters)
+        required_count = sum(isinstance(param, click.Argument) and param.required for param in parameters)
         known_flags: set[str] = set()
         flags_with_value: set[str] = set()
         for parameter in parameters:
@@ -72,8 +73,8 @@ class SuggestingGroup(click.Group):
                     flags_with_value.update(parameter.opts)
 
         plain_words = [word for word in words[1:] if not word.startswith("-")]
-        option_values = sum(word in flags_with_value for word in words)
-        has_enough_arguments = len(plain_words) - option_values >= required
+        option_value_count = sum(word in flags_with_value for word in words)
+        has_enough_arguments = len(plain_words) - option_value_count >= required_count
         given_flags = {word.partition("=")[0] for word in words if word.startswith("--")}
         return has_enough_arguments and given_flags <= known_flags
 

@@ -28,10 +28,14 @@ _COMPARISON = re.compile(
     rf"(?P<relation>!=|[=<>])\s*(?P<operand>{_WORD})",
     re.DOTALL,
 )
+# One piece of a line: white space, a double-quoted string, a single-quoted string, an escaped character, plain
+# characters, or a stray character that fits none of these.
 _WORD_PART = re.compile(
     r"""(?P<space>[ \t\r\n]+)|"(?P<double>[^"\\]*(?:\\.[^"\\]*)*)"|'([^']*)'|\\(.)|([^ \t\r\n"'\\]+)|(?P<stray>.)""",
     re.DOTALL,
 )
+
+# The hints in error messages.
 _COMPARISON_FORM = 'expected TARGET("KEY") OP "OPERAND" (TARGET: value, version, create, mod, lease; OP: = != < >)'
 _OPERATION_FORM = "expected put KEY VALUE, get [--prefix] KEY or del [--prefix] KEY"
 
@@ -60,7 +64,7 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
     blocks: list[list[tuple[int, str]]] = [[]]
     pieces: list[str] = []  # the lines of the current statement
     start_line = 0
-    quote = ""
+    quote = ""  # the quote character that is open, if any
     for line_number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
         if not pieces:
             start_line = line_number
@@ -81,7 +85,7 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
 
 
 def _quote_after(line: str, quote: str) -> str:
-    """Return the quote character still open after `line`, or "", given the one open before it."""
+    """Return the quote character that is open after `line`, or "". `quote` is the character open before the line."""
     escaped = False
     for character in line:
         if escaped:
@@ -140,10 +144,10 @@ def _split_words(line_number: int, text: str) -> list[str]:
                 words.append([])
             case "double":
                 words[-1].append(re.sub(r'\\(["\\])', r"\1", part["double"]))
-            case "stray":  # `_split_blocks` has checked the quotes
+            case "stray":  # a trailing backslash, since `_split_blocks` has checked the quotes
                 raise TxnSyntaxError(f"line {line_number}: {_excerpt(text)}: No escaped character")
             case _:
-                words[-1].extend(part.groups(""))
+                words[-1].extend(part.groups(""))  # only the group that matched is not empty
     return ["".join(parts) for parts in words if parts]
 
 

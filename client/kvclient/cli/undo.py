@@ -1,4 +1,4 @@
-"""The command that undoes a change, which `kv-client` prints for the user to paste."""
+"""Builds the `kv-client rollback` command line that is printed after a change, so that the user can undo it."""
 
 import os
 import shlex
@@ -11,11 +11,12 @@ from kvclient.model.keys import to_printable
 
 
 def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, prefix: bool) -> str:
-    """Return the shell command that undoes what `revisions` did to a key or prefix, in the same cluster."""
+    """Return the shell command that undoes the changes of `revisions` to a key or prefix, in the same cluster."""
     if prefix:
-        key = key.partition(b"\0")[0]  # no argument can hold a zero byte; the revisions select the keys anyway
+        # A shell argument cannot hold a zero byte. A shorter prefix is safe, because the revisions select the keys.
+        key = key.partition(b"\0")[0]
         if to_folder(key) != key:
-            key += b"*"  # or rollback would take the prefix for a folder
+            key += b"*"  # without the star, rollback would append a slash to the prefix
 
     options = ["--change", ",".join(map(str, revisions))]
     if not key:
@@ -24,15 +25,15 @@ def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, pr
         options.append("--in-steps")
     options.append(settings.connection_options())
 
-    word = _quote(key)
-    arguments = [*options, "--", word] if key.startswith(b"-") else [word, *options]
+    quoted_key = _quote(key)
+    arguments = [*options, "--", quoted_key] if key.startswith(b"-") else [quoted_key, *options]
     command = "kv-client rollback --prefix" if prefix else "kv-client rollback"
     return " ".join([command, *arguments])
 
 
 @contextmanager
 def reporting_partial_change(settings: Settings, key: bytes, *, prefix: bool) -> Iterator[None]:
-    """Exit with the command that undoes the written steps, if the block raises `PartlyApplied`."""
+    """If the block writes only some of its transactions (`PartlyApplied`), exit and say how to undo them."""
     try:
         yield
     except PartlyApplied as error:
@@ -48,6 +49,7 @@ def common_folder(keys: Sequence[bytes]) -> bytes:
 
 
 def _quote(key: bytes) -> str:
+    """Quote a key for the shell. A key that needs escapes is written in bash's `$'...'` syntax."""
     text = to_printable(key)
     if text.encode() == key:
         return shlex.quote(text)

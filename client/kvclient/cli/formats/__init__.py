@@ -1,10 +1,13 @@
 """The file formats of `kv-client import` and `export`.
 
-JSON Lines (`lines`) holds any keys. The other formats hold a `tree` of settings: nested names are joined by `/`, a
-scalar is stored as text, a list or an empty mapping as JSON, and null not at all.
+JSON Lines (see `lines`) can hold any keys and values. The other formats hold a tree of *settings* (see `tree`), each of
+which becomes a key. Nested names are joined by `/`, so `db: {port: 5432}` becomes the key `db/port`. A scalar is stored
+as text, and a list or an empty mapping as JSON. A null is not stored.
 
-An export parses the existing file, works out the tree that it should have (`update`, `layers`), edits its text
-(`editor`), and parses the result to check it.
+An import reads each file as a *layer* that overrides the earlier files (`read_layer`, `merge_layers`).
+
+An export (`write_tree`) keeps the comments and layout of an existing file. It parses the file, works out the tree that
+the file should have (see `update` and `layers`), edits the text (see `editor`), and parses the result to check it.
 """
 
 import gc
@@ -44,7 +47,7 @@ _BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
 
 
 class Export(NamedTuple):
-    """The contents of an exported file, and what the user should know about it."""
+    """The contents of an exported file, and the side effects to tell the user about."""
 
     data: bytes
     respelled_keys: list[bytes]  # keys whose values the file spells differently, such as `[1, 2]` for `[1,2]`
@@ -52,7 +55,7 @@ class Export(NamedTuple):
 
 
 def format_of(path: str, *, first_line: bytes = b"") -> str:
-    """Return the format that a file's name implies, by default JSON Lines."""
+    """Return the format that a file's first line or name implies. The default is JSON Lines."""
     if _is_exported_line(first_line):
         return "jsonl"  # whatever the name, as after `export > keys.json`
     parts = os.path.basename(path).lower().split(".")
@@ -78,7 +81,7 @@ def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | 
     """Return the settings of a file as keys under `prefix`. Raise `FormatError` if it is malformed.
 
     Args:
-        document: Which of several YAML documents to read, from 1. Empty ones do not count.
+        document: Which of several YAML documents to read, counting from 1. Empty documents do not count.
     """
     with _limited_nesting():
         parsed = _parse(_decode(data), file_format, document)
@@ -102,7 +105,7 @@ def write_tree(
     Args:
         existing: The file's contents; empty for a new file.
         bases: The trees of the files that are imported before this one.
-        ignored_keys: Keys that stay as the file has them.
+        ignored_keys: Keys whose values in the file are kept, although they are not in `values`.
 
     Raises:
         FormatError: If the file is malformed, a value is not UTF-8, or no edit gives exactly these settings.
@@ -114,20 +117,23 @@ def write_tree(
 
     with _limited_nesting(), _without_garbage_collection():
         parsed = _parse(text, file_format, document)
-        current = merge_trees([*bases, parsed.table], prefix)
-        wanted = {key: value for key, value in current.items() if key in ignored_keys}
-        wanted.update(values)
-        if existing.strip() and wanted == current:
+        current_values = merge_trees([*bases, parsed.table], prefix)
+        wanted_values = {key: value for key, value in current_values.items() if key in ignored_keys}
+        wanted_values.update(values)
+        if existing.strip() and wanted_values == current_values:
             return Export(existing, [], [])
 
-        target = update_last_layer(bases, parsed.table, _to_settings(wanted, file_format, prefix))
+        target = update_last_layer(bases, parsed.table, _to_settings(wanted_values, file_format, prefix))
         removed_mappings = list(_removed_mappings(parsed.table, target, prefix))
         text, parsed = _edit(text, parsed, target, file_format, document)
 
-        imported = merge_trees([*bases, parsed.table], prefix)
-        differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
+        # Check that importing the edited file would give the wanted values.
+        imported_values = merge_trees([*bases, parsed.table], prefix)
+        differing_keys = [
+            key for key in wanted_values | imported_values if imported_values.get(key) != wanted_values.get(key)
+        ]
         for key in differing_keys:
-            if not _means_the_same(wanted.get(key), imported.get(key)):
+            if not _means_the_same(wanted_values.get(key), imported_values.get(key)):
                 raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
 
     if existing.startswith(_BYTE_ORDER_MARK.encode()):
@@ -136,26 +142,31 @@ def write_tree(
 
 
 def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:
-    """Yield the outermost mappings that had entries and are gone. To a program, absent may differ from empty."""
+    """Yield the keys of the outermost mappings that have entries in `old`, and are missing from `new`.
+
+    The user is told about them, because a program may treat a missing mapping differently from an empty mapping.
+    """
     for name, entry in old.entries.items():
         if isinstance(entry.value, Table) and entry.value.entries:
             key = folder + name.encode()
-            kept = new.entries.get(name)
-            if kept is None:
+            new_entry = new.entries.get(name)
+            if new_entry is None:
                 yield key
-            elif isinstance(kept.value, Table):
-                yield from _removed_mappings(entry.value, kept.value, key + b"/")
+            elif isinstance(new_entry.value, Table):
+                yield from _removed_mappings(entry.value, new_entry.value, key + b"/")
 
 
 def _means_the_same(stored: bytes | None, imported: bytes | None) -> bool:
+    """Return whether two unequal values of a key differ only in spelling. None means that the key is absent."""
     if stored is None or imported is None:
-        return stored == b"{}"  # the mapping has entries now
+        return stored == b"{}"  # an empty mapping is no longer imported as a key once it has entries
     if imported in (b"true", b"false"):
         return stored.lower() == imported
     return parse_json(stored.decode()).root == parse_json(imported.decode()).root
 
 
 def _to_settings(values: Mapping[bytes, bytes], file_format: str, prefix: bytes) -> dict[str, str]:
+    """Decode keys and values, and remove `prefix` from the keys. Raise `FormatError` if any is not UTF-8."""
     settings = {}
     for key, value in values.items():
         try:
@@ -167,7 +178,7 @@ def _to_settings(values: Mapping[bytes, bytes], file_format: str, prefix: bytes)
 
 
 def _edit(text: str, parsed: Document, target: Table, file_format: str, document: int | None) -> tuple[str, Document]:
-    """Edit `text` so that it parses as `target`, or raise `FormatError`."""
+    """Edit `text` so that it parses as `target`. Return the new text and its document, or raise `FormatError`."""
 
     def edit_once(text: str, parsed: Document, **options: bool) -> tuple[str, Document]:
         if parsed.table == target:
@@ -183,8 +194,8 @@ def _edit(text: str, parsed: Document, target: Table, file_format: str, document
         if result.table == target:
             return edited, result
 
-    # Either a string after `|` has absorbed the comment below it, or an alias has the wrong value.
-    # Aliases are overridden last, because editing an anchor may already correct its aliases.
+    # The plain edit failed. Either a block scalar (`|`) has absorbed the comment below it, or an alias has the wrong
+    # value. Aliases are overridden last, because editing an anchor may already correct its aliases.
     text, parsed = edit_once(text, parsed, quote_lines=True)
     text, parsed = edit_once(text, parsed, quote_lines=True, overrides_aliases=True)
     if parsed.table != target:
@@ -215,7 +226,7 @@ def _parse(text: str, file_format: str, document: int | None) -> Document:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Pause the search for cycles, which would visit every node of a large tree many times."""
+    """Pause the garbage collector, which would otherwise visit every node of a large tree many times."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -1,6 +1,14 @@
-"""Edits the text of a YAML or JSON file so that it means a given tree, and leaves all other characters as they are.
+"""Edits the text of a YAML or JSON file so that it parses as a given tree, and keeps all other characters.
 
-An edit can have effects elsewhere, as it does under an anchor. The caller must parse the result and compare.
+`kv-client export` uses this to keep a file's comments and layout. The editor pairs each entry of the old tree with its
+counterpart in the new tree (see `kvclient.cli.formats.tree`). Each pair that differs yields replacements of text:
+
+    (before, after)    the value is replaced, or edited recursively
+    (before, None)     the entry is removed
+    (None, after)      the entry is added
+
+An edit can have effects elsewhere: changing a YAML anchor also changes its aliases. The caller must therefore parse the
+result and compare it with the target.
 """
 
 import re
@@ -17,6 +25,8 @@ _COMMENT_ABOVE_VALUE: Final = re.compile(r"(?:[ \t]+[&!|>]\S*)*([ \t]+#[^\r\n]*)
 
 
 class _Edit(NamedTuple):
+    """A replacement for the characters in [`start`, `end`) of the original text."""
+
     start: int
     end: int
     replacement: str
@@ -28,7 +38,7 @@ class Editor:
     """Makes one round of edits to `text`.
 
     Attributes:
-        overrides_aliases: Whether to write out a value that an alias or `<<` supplies, if it is wrong.
+        overrides_aliases: Whether a wrong value that comes from an alias or `<<` is replaced by an explicit value.
         quote_lines: Whether to write a string of several lines in quotes, rather than after `|`.
     """
 
@@ -38,7 +48,7 @@ class Editor:
     quote_lines: bool = False
 
     def edit(self, document: Document, target: Table) -> str:
-        """Return the text with `document`, which was parsed from it, changed into `target`."""
+        """Return `text`, edited so that it parses as `target`. `document` must be the result of parsing `text`."""
         if document.table.written:
             edits = list(self._edit_collection(document.table, target))
         else:
@@ -46,6 +56,7 @@ class Editor:
         return self._apply(edits)
 
     def _apply(self, edits: list[_Edit]) -> str:
+        """Return the text with all edits applied. New lines get the file's style of line break."""
         line_break = "\r\n" if "\r\n" in self.text else "\n"
         sections: list[list[str]] = [[]]  # the pieces of the result; a new section begins after each `closes_up` edit
         position = 0
@@ -60,6 +71,7 @@ class Editor:
         return first + "".join(section.lstrip(" \r\n") for section in others)
 
     def _fill(self, empty: Document, target: Table) -> _Edit:
+        """Return the edit that writes all of `target` into a document without entries."""
         text = to_json(target, "  ") if self.is_json else to_yaml(target, quote_lines=self.quote_lines)
         if self._line_before(empty.start):
             text = "\n" + text
@@ -68,6 +80,7 @@ class Editor:
         return _Edit(empty.start, empty.end, text)
 
     def _edit_collection(self, old: Array | Table, new: Node) -> Iterator[_Edit]:
+        """Yield the edits that turn a non-empty list or mapping into `new`, which is of the same type."""
         pairs = list(self._pair_entries(old, new))
         for before, after in pairs:
             if before and after and before.value != after.value:
@@ -80,6 +93,7 @@ class Editor:
             yield from self._add_and_remove_in_brackets(old, pairs)
 
     def _pair_entries(self, old: Array | Table, new: Node) -> Iterator[Pair]:
+        """Pair the entries in the text of `old` with the entries of `new`."""
         if isinstance(old, Array):
             assert isinstance(new, Array)
             yield from align(old, new)
@@ -89,6 +103,7 @@ class Editor:
             yield from _align_by_name(old, new)
             return
 
+        # Keep each `<<`, and do not repeat the entries that it supplies.
         unwritten = dict(new.entries)
         for entry in old.written:
             if entry.is_merge:
@@ -101,6 +116,7 @@ class Editor:
                 yield None, entry
 
     def _edit_value(self, parent: Array | Table, entry: Entry, new: Node) -> Iterator[_Edit]:
+        """Yield the edits that give `entry` the value `new`. A collection is edited entry by entry if possible."""
         place = _place(entry)
         old = entry.value
         if place.is_alias:
@@ -113,11 +129,13 @@ class Editor:
             yield self._replace_value(parent, place, new)
 
     def _replace_value(self, parent: Array | Table, place: Place, new: Node) -> _Edit:
+        """Return the edit that rewrites a whole value, keeping the entry's name, anchor and trailing comment."""
         source = self.text[place.value_start : place.end]
         padding = source.removesuffix(source.lstrip(" \t"))
         if self.is_json:
             return _Edit(place.value_start, place.end, padding + self._write_json(parent, new))
 
+        # Write a whole entry under a dummy name, to get the right layout. Then cut off the name or the dash.
         text = self._write_entry(parent, Entry("name", new))
         if isinstance(parent, Table):
             text = text.removeprefix("name:")
@@ -141,9 +159,10 @@ class Editor:
         return _Edit(place.value_start, end, first_line + comment + line_break + other_lines)
 
     def _add_and_remove_lines(self, parent: Array | Table, pairs: list[Pair]) -> Iterator[_Edit]:
+        """Yield the edits that add and remove entries in a YAML block collection, which has no brackets."""
         first = _place(parent.written[0])
         new_line = "\n" + self._indentation(parent)
-        previous = None
+        previous = None  # the place of the last old entry so far; new entries go after it
         for before, after in pairs:
             if before:
                 previous = _place(before)
@@ -156,7 +175,10 @@ class Editor:
                 yield _Edit(first.start, first.start, self._write_entry(parent, after) + new_line)
 
     def _remove_lines(self, place: Place) -> _Edit:
-        """Remove an entry with the line break before it, so that additions can follow where it ended."""
+        """Return the edit that removes an entry of a block collection.
+
+        The line break before the entry is removed, not the one after it, so that another edit can insert at its end.
+        """
         line_end = self._line_end(place.end)
         before = self._line_before(place.start)
         line_start = place.start - len(before)
@@ -166,11 +188,12 @@ class Editor:
         return _Edit(line_start - len(line_break), line_end, "")
 
     def _add_and_remove_in_brackets(self, parent: Array | Table, pairs: list[Pair]) -> Iterator[_Edit]:
+        """Yield the edits that add and remove entries and their commas between `[]` or `{}`."""
         separator = ",\n" + self._indentation(parent) if self._has_line_per_entry(parent) else ", "
         places = [_place(entry) for entry in parent.written]
         # The text up to the next entry is an entry's comma and comment, which are kept or removed with the entry.
         next_starts = {place: following.start for place, following in pairwise(places)}
-        remaining = sum(after is not None for _, after in pairs)
+        remaining = sum(after is not None for _, after in pairs)  # entries of the result that are still to come
         position = places[0].start
         for before, after in pairs:
             if after:
@@ -180,9 +203,9 @@ class Editor:
                 position = next_starts.get(place, place.end)
                 if not after:
                     yield _Edit(place.start, position, "")
-                elif not remaining:
+                elif not remaining:  # now the last entry, so it loses its comma
                     yield _Edit(place.end, position, "")
-                elif place == places[-1]:
+                elif place == places[-1]:  # no longer the last entry, so it needs a comma
                     yield _Edit(position, position, separator)
             elif after:
                 text = self._write_entry(parent, after)
@@ -193,12 +216,13 @@ class Editor:
         if self.is_json:
             name = f"{to_json(Scalar(entry.name))}: " if isinstance(parent, Table) else ""
             return name + self._write_json(parent, entry.value)
-        alone = Table({entry.name: entry}) if isinstance(parent, Table) else Array([entry])
+        collection = Table({entry.name: entry}) if isinstance(parent, Table) else Array([entry])
         if not parent.is_block:
-            return to_yaml(alone, inline=True)[1:-1]
-        return self._indent(parent, to_yaml(alone, quote_lines=self.quote_lines))
+            return to_yaml(collection, inline=True)[1:-1]  # without the brackets
+        return self._indent(parent, to_yaml(collection, quote_lines=self.quote_lines))
 
     def _write_json(self, parent: Array | Table, value: Node) -> str:
+        """Write a JSON value. If `parent` has a line per entry, so does the value, with the file's indentation."""
         if isinstance(value, Scalar):
             return to_json(value)
         first_indentation = re.search(r"\n([ \t]+)", self.text)
@@ -207,6 +231,7 @@ class Editor:
         return to_json(value)
 
     def _indent(self, parent: Array | Table, text: str) -> str:
+        """Indent each non-empty line of `text` except the first to the column of the entries of `parent`."""
         return re.sub(r"\n(?=.)", "\n" + self._indentation(parent), text)
 
     def _indentation(self, parent: Array | Table) -> str:
@@ -220,6 +245,7 @@ class Editor:
         return self._line_before(first.start)
 
     def _line_before(self, position: int) -> str:
+        """Return the text from the start of the line up to `position`."""
         line_start = self.text.rfind("\n", 0, position) + 1
         return self.text[line_start:position]
 
@@ -230,13 +256,17 @@ class Editor:
 
 
 def _align_by_name(old: Table, new: Table) -> Iterator[Pair]:
-    """Pair the entries of two mappings, in the order of `new`. Inside a list, order is part of the stored value."""
+    """Pair the entries of two mappings by name, in the order of `new`.
+
+    An entry that has moved is removed and added again. Order matters because a mapping inside a list is stored as JSON
+    text.
+    """
     positions = {name: position for position, name in enumerate(new.entries)}
     entries = list(new.entries.values())
-    paired = 0
+    paired = 0  # the number of entries of `new` that have been yielded
     for before in old.written:
         position = positions.get(before.name, -1)
-        if position < paired:
+        if position < paired:  # the entry is gone, or has moved up
             yield before, None
             continue
         yield from ((None, added) for added in entries[paired:position])

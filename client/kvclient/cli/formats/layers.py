@@ -1,4 +1,12 @@
-"""Layers: files that are read in order, each of which overrides the settings of those before it."""
+"""Merges *layers*: configuration files that are read in order, where later files override earlier files.
+
+    base.yaml    db: {host: localhost, port: 5432, debug: true}
+    prod.yaml    db: {host: db1, debug: null}
+    the keys     db/host = db1, db/port = 5432
+
+An import calls `merge_layers`. An export calls `update_last_layer`, and leaves the earlier files, the *bases*,
+unchanged. `kvclient.cli.formats.tree` defines settings, paths and folders.
+"""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,11 +19,11 @@ from kvclient.cli.formats.update import update_tree
 
 
 class Layer(NamedTuple):
-    """The keys of one file, in the order of the leaves of `tree`. A value is None for null. JSON Lines has no tree."""
+    """The keys and values of one file."""
 
-    values: Mapping[bytes, bytes | None]
+    values: Mapping[bytes, bytes | None]  # in the order of `leaves(tree)`; None for a null
     warnings: tuple[str, ...] = ()
-    tree: Table | None = None
+    tree: Table | None = None  # None for JSON Lines
 
 
 def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
@@ -24,11 +32,13 @@ def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
     for layer in layers:
         values = {key: value for key, value in layer.values.items() if value is not None}
         if merged and layer.tree is not None:
+            # A value other than a mapping replaces everything at and below its key. A key `a/b` also replaces an
+            # earlier value at `a`.
             settings = zip(layer.values, leaves(layer.tree), strict=True)
-            replaced = {key for key, (_, entry) in settings if not isinstance(entry.value, Table)}
-            removed = replaced | _folders_of(layer.values)
+            replaced_keys = {key for key, (_, entry) in settings if not isinstance(entry.value, Table)}
+            removed_keys = replaced_keys | _folders_of(layer.values)
             for key in list(merged):
-                if key in removed or _folders_of([key]) & replaced:
+                if key in removed_keys or _folders_of([key]) & replaced_keys:
                     del merged[key]
             for folder in _folders_of(merged):
                 values.pop(folder, None)  # an empty mapping adds nothing to an earlier one
@@ -49,13 +59,14 @@ def merge_trees(trees: Iterable[Table], prefix: bytes = b"") -> dict[bytes, byte
 def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, str]) -> Table:
     """Return a copy of `last` that gives `values` when it is read after `bases`.
 
-    A setting that `bases` supply correctly is not repeated. An override takes its type and its nesting from `bases`.
+    The copy gains no setting that `bases` already supply correctly. A new override has the same type and nesting as the
+    setting that it overrides.
     """
     if not bases:
         return update_tree(last, values)
     base = reduce(_combine, bases)
 
-    # Update the settings that `last` has itself.
+    # Update the settings that are already in `last`.
     own_paths = {path for path, entry in leaves(last) if entry.value != NULL}
     own_values = {path: text for path, text in values.items() if path in own_paths}
     imported = merge_trees([*bases, last])
@@ -63,11 +74,11 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
     empty_mappings = {path: "{}" for path in own_paths if path.encode() not in imported}
     updated = update_tree(last, empty_mappings | own_values)
 
-    # Override the settings that `bases` lack, or give another value.
+    # Add the settings that are missing from `bases`, or have a different value there.
     merged = merge_trees([*bases, updated])
-    differing = {path for path, text in values.items() if merged.get(path.encode()) != text.encode()}
-    complete = update_tree(_combine(base, last), values)
-    updated = _combine(updated, _select(complete, "", differing - own_paths))
+    differing_paths = {path for path, text in values.items() if merged.get(path.encode()) != text.encode()}
+    complete_tree = update_tree(_combine(base, last), values)
+    updated = _combine(updated, _select(complete_tree, "", differing_paths - own_paths))
 
     # Override the deleted settings of `bases` with null.
     kept = {path.encode() for path in values}
@@ -76,7 +87,7 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
 
 
 def _combine(earlier: Table, later: Table) -> Table:
-    """Merge two trees by name. Null replaces nothing here, so that the setting under it can still supply a type."""
+    """Merge two trees by name. A null does not replace an earlier setting here, whose type may still be needed."""
     entries = dict(earlier.entries)
     for name, entry in later.entries.items():
         old = entries.get(name)
@@ -101,7 +112,10 @@ def _select(table: Table, folder: str, paths: set[str]) -> Table:
 
 
 def _add_nulls(table: Table, base: Table, folder: bytes, *, deleted: set[bytes], kept: set[bytes]) -> Table:
-    """Override with null the settings of `base` that are in `deleted`. Both sets hold keys and all their folders."""
+    """Return a copy of `table` with a null for each deleted setting of `base`. Both mappings are at `folder`.
+
+    `deleted` and `kept` hold keys and all their folders. A folder in which nothing is kept gets a single null.
+    """
     entries = dict(table.entries)
     for name, entry in base.entries.items():
         path = folder + name.encode()
@@ -110,8 +124,8 @@ def _add_nulls(table: Table, base: Table, folder: bytes, *, deleted: set[bytes],
         if path not in kept:
             entries[name] = replace(entry, value=NULL)
         elif isinstance(entry.value, Table):
-            own = entries.get(name, Entry(name, NULL)).value
-            child = own if isinstance(own, Table) else Table({})
+            override = entries.get(name, Entry(name, NULL)).value
+            child = override if isinstance(override, Table) else Table({})
             child = _add_nulls(child, entry.value, path + b"/", deleted=deleted, kept=kept)
             entries[name] = replace(entry, value=child)
     return Table(entries)

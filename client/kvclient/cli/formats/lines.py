@@ -1,4 +1,10 @@
-"""JSON Lines, which holds any keys and values, one pair to a line."""
+"""Reads and writes JSON Lines, the export format that can hold any keys and values.
+
+Each line has one key and its value. Bytes that are not UTF-8 go into a field with the suffix `_base64`:
+
+    {"key": "app/name", "value": "shop"}
+    {"key": "app/salt", "value_base64": "/w=="}
+"""
 
 import base64
 import json
@@ -9,6 +15,7 @@ from kvclient.cli.common import preview
 from kvclient.cli.formats.tree import FormatError
 from kvclient.cli.render import json_line, text_field
 
+# Ends the output of a failed export, so that an import rejects that output.
 INCOMPLETE_LINE: Final = b'{"error": "the export failed here, so it is incomplete"}\n'
 
 
@@ -18,7 +25,11 @@ def encode_line(key: bytes, value: bytes) -> bytes:
 
 
 def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and value of each non-blank line. Raise `FormatError` if it is malformed or not under `prefix`."""
+    """Yield the key and value of each non-blank line.
+
+    Raises:
+        FormatError: If a line is malformed, or its key does not begin with `prefix`.
+    """
     for number, line in enumerate(lines, start=1):
         if not line.strip():
             continue
@@ -40,6 +51,7 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
 
 
 def _decode_field(document: Any, name: str) -> bytes:
+    """Return the bytes in the field `name` or its base64 variant. For `INCOMPLETE_LINE`, raise that line's message."""
     if not isinstance(document, dict):
         raise TypeError('expected an object such as {"key": "a", "value": "b"}')
     text = document.get(name)

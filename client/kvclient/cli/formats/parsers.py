@@ -1,4 +1,7 @@
-"""Parses JSON, TOML and `.env` files. Each function raises `FormatError` if its text is malformed."""
+"""Parses JSON, TOML and `.env` files into the tree of `kvclient.cli.formats.tree`, for import and export.
+
+Each parser raises `FormatError` if the text is malformed.
+"""
 
 import io
 import json
@@ -32,14 +35,15 @@ def _number(text: str) -> Scalar:
     return Scalar(text, Kind.NUMBER)
 
 
+# Numbers stay text, so that no digit is lost.
 _JSON_DECODER: Final = json.JSONDecoder(parse_int=_number, parse_float=_number, parse_constant=str)
-_JSON_TOKEN: Final = re.compile(r"[^\s,]")
+_JSON_TOKEN: Final = re.compile(r"[^\s,]")  # the first character of a token other than a comma
 
 
 def parse_json(text: str) -> Document:
-    """Parse JSON, and record the place of each entry."""
+    """Parse JSON, and record where each entry is in the text, so that an export can edit it."""
     try:
-        _JSON_DECODER.decode(text)
+        _JSON_DECODER.decode(text)  # only validates, since `json` does not report the positions of values
     except json.JSONDecodeError as error:
         hint = "; for JSON Lines, pass --format jsonl" if text.startswith('{"key') else ""
         raise FormatError(f"line {error.lineno}: {describe_json_error(error)}{hint}") from None
@@ -49,7 +53,7 @@ def parse_json(text: str) -> Document:
 
 
 def _read_json(text: str, start: int, path: Path) -> tuple[Node, int]:
-    """Return the value at `start` of valid JSON, and its end."""
+    """Return the value that begins at offset `start`, and the offset of its end. `text` must be valid JSON."""
     if text[start] not in "[{":
         scalar, end = _JSON_DECODER.raw_decode(text, start)
         return _to_node(scalar), end
@@ -63,8 +67,8 @@ def _read_json(text: str, start: int, path: Path) -> tuple[Node, int]:
         if is_table:
             name, name_end = _JSON_DECODER.raw_decode(text, position)
             value_start = text.index(":", name_end) + 1
-        step = name if is_table else str(len(entries))
-        value, end = _read_json(text, _next_token(text, value_start), (*path, step))
+        path_part = name if is_table else str(len(entries))
+        value, end = _read_json(text, _next_token(text, value_start), (*path, path_part))
         entries.append(Entry(name, value, place=Place(position, value_start, end)))
         position = _next_token(text, end)
 
@@ -109,7 +113,7 @@ def _to_node(value: Any) -> Node:
             return Table({name: Entry(name, _to_node(item)) for name, item in value.items()})
         case list():
             return Array([Entry("", _to_node(item)) for item in value])
-        case _:
+        case _:  # a TOML date or time
             return Scalar(value.isoformat())
 
 
@@ -133,7 +137,7 @@ def parse_env(text: str) -> Document:
 
 
 class _Variables:
-    """The names that a `.env` file has set so far."""
+    """The variables that a `.env` file has set so far, which later lines can use as `${NAME}`."""
 
     def __init__(self) -> None:
         self.warnings: list[str] = []
@@ -142,7 +146,7 @@ class _Variables:
 
     def define(self, name: str, written: str, line: int) -> str:
         """Set a variable, and return its value with each `${NAME}` expanded."""
-        atoms = list(parse_variables(written))
+        atoms = list(parse_variables(written))  # pieces of literal text, and references to variables
         for atom in atoms:
             if isinstance(atom, Variable):
                 self._check(atom, describe(name, line))
@@ -150,8 +154,10 @@ class _Variables:
         return self._values[name]
 
     def _check(self, variable: Variable, setting: str) -> None:
+        """Check a reference to `variable`, and count its size towards the limit. `setting` is for messages."""
         if variable.name not in self._values:
-            is_name = variable.name.isidentifier()  # anything else may hold a password, as ${NAME-default} does
+            # Show only a real name, because other text, such as ${NAME-default}, may contain a password.
+            is_name = variable.name.isidentifier()
             subject = f"the variable {describe(variable.name)}" if is_name else "a variable in ${...}"
             problem = f"{setting} uses {subject}, which no earlier line sets"
             if variable.default is None:

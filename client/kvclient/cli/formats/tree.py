@@ -1,7 +1,15 @@
 """The tree that every configuration file is parsed into, and the keys that it stands for.
 
-Two nodes are equal if they mean the same, wherever and however they are written. Trees share nodes, so never change
-a finished node. The classes would be frozen, but frozen instances are several times slower to create.
+A node is a `Scalar`, an `Array` (a list) or a `Table` (a mapping). A *setting*, or leaf, is a scalar, a whole list or
+an empty mapping. Its *path* is the names that lead to it, joined by "/". The path of a mapping that contains it is a
+*folder*. `flatten` turns each setting into a key:
+
+    db:
+      host: db1         db/host  = db1
+      ports: [1, 2]     db/ports = [1, 2]
+
+Equality of nodes ignores their position and style in the file. Trees share nodes, so never change a finished node. The
+classes are not frozen only because frozen instances are several times slower to create.
 """
 
 from collections.abc import Iterable, Iterator
@@ -42,7 +50,7 @@ class Scalar:
     quote: str | None = field(default=None, compare=False)
 
 
-NULL: Final = Scalar("null", Kind.NULL)  # the only instance of its kind
+NULL: Final = Scalar("null", Kind.NULL)  # the only scalar of `Kind.NULL`, so it can be compared with `is`
 _TEXT_KINDS: Final = (Kind.STRING, Kind.AMBIGUOUS)
 
 
@@ -51,9 +59,9 @@ class Place(NamedTuple):
 
     start: int  # of the name, or of a list item with its dash
     value_start: int  # just after the colon or dash
-    end: int
-    anchor: str | None = None
-    is_alias: bool = False
+    end: int  # just after the value
+    anchor: str | None = None  # the name in the value's YAML `&anchor`
+    is_alias: bool = False  # whether the value is a YAML `*alias`
 
 
 @dataclass(slots=True)
@@ -64,7 +72,8 @@ class Entry:
     value: "Node"
     line: int | None = field(default=None, compare=False)
     place: Place | None = field(default=None, compare=False)
-    has_plain_name: bool = field(default=False, compare=False)  # YAML tells `80:` from `"80":`
+    # Whether YAML reads the name as something other than a string, as with `80:` but not `"80":`.
+    has_plain_name: bool = field(default=False, compare=False)
 
     def with_value(self, value: "Node") -> "Entry":
         """Return this entry with another value."""
@@ -82,16 +91,16 @@ class Entry:
 class Array:
     """A list. `is_block` means that it is written with dashes rather than brackets."""
 
-    written: list[Entry]
+    written: list[Entry]  # the items
     is_block: bool = field(default=False, compare=False)
 
 
 @dataclass
 class Table:
-    """A mapping. `entries` includes what `<<` merges into it, whereas `written` has the `<<` itself."""
+    """A mapping. `is_block` means that it is written without braces."""
 
-    entries: dict[str, Entry]
-    written: list[Entry] = field(default_factory=list, compare=False)
+    entries: dict[str, Entry]  # by name, including the entries that YAML's `<<` merges in
+    written: list[Entry] = field(default_factory=list, compare=False)  # as in the text, including any `<<`
     is_block: bool = field(default=False, compare=False)
 
     @cached_property
@@ -139,7 +148,7 @@ def index_by_name(entries: Iterable[Entry], path: Path) -> dict[str, Entry]:
 
 
 def leaves(table: Table, folder: str = "") -> Iterator[tuple[str, Entry]]:
-    """Yield every scalar, list and empty mapping outside lists, with its names joined by "/"."""
+    """Yield the path and the entry of each setting in `table`. `folder` is put in front of each path."""
     for name, entry in table.entries.items():
         if isinstance(entry.value, Table) and entry.value.entries:
             yield from leaves(entry.value, f"{folder}{name}/")

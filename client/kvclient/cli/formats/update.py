@@ -1,6 +1,10 @@
-"""Decides what an exported file should mean: where each key goes in its tree, and which type each value gets.
+"""Computes the tree that an exported file should have: where each key goes, and which type each value gets.
 
-The store holds only text, so the file decides both wherever it can. A new file is an empty tree.
+The store holds only text, so types and nesting are taken from the existing file where possible. For example, the stored
+value `8080` is written as a string if the file had `port: "80"`, and as a number if it had `port: 80`. The type of a
+new key is guessed from its text. A new file starts as an empty tree.
+
+`kvclient.cli.formats.tree` defines settings, paths and folders.
 """
 
 import re
@@ -30,20 +34,23 @@ from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loada
 
 _DEPTH_MAX: Final = 32  # limits the nesting of folders, and of lists; anything deeper is written as text
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")  # 64 bits take 20 digits
-_EMPTY_VALUE: Final = Table({})  # a new key's value `{}`; unlike a `{}` from the file, it never receives other keys
+# Stands for a stored value `{}`, and is recognized by identity. Unlike a `{}` from the file, it is never used as the
+# parent of other keys.
+_EMPTY_VALUE: Final = Table({})
 
 
 def update_tree(root: Table, values: Mapping[str, str]) -> Table:
     """Return a copy of `root` that has exactly the settings in `values`, whose names are joined by "/"."""
     updated = _copy_with_values(root, "", values)
-    known = {path for path, _ in leaves(root)}
-    for path in sorted(values.keys() - known):
+    existing_paths = {path for path, _ in leaves(root)}
+    for path in sorted(values.keys() - existing_paths):
         _add(updated, path, _guess_type(values[path]))
     _drop_empty_tables(updated, "", values)
     return updated
 
 
 def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> Table:
+    """Copy `table` with its settings updated from `values`. A deleted setting becomes an empty mapping for now."""
     entries = {}
     for name, entry in table.entries.items():
         path = folder + name
@@ -86,14 +93,15 @@ def _add(table: Table, path: str, value: Node) -> None:
     if value is _EMPTY_VALUE and isinstance(displaced.value, Table):
         return  # the mapping is there already
     table.entries[path] = displaced.with_value(value)
-    if isinstance(displaced.value, Table):  # beside a key `a`, `a/b` keeps its slash
+    # A name `a` cannot be both a value and a mapping, so the mapping's entries move up, as `a/b`.
+    if isinstance(displaced.value, Table):
         for name, entry in displaced.value.entries.items():
             if entry.value is not NULL:
                 table.entries[f"{path}/{name}"] = Entry(f"{path}/{name}", entry.value)
 
 
 def _choose_parent(table: Table, path: str) -> str | None:
-    """Return the name of the mapping in `table` that should hold `path`, or None if `table` itself should."""
+    """Return the name of the existing or new child mapping for `path`, or None to put `path` directly in `table`."""
     if "/" not in path or path in table.entries:
         return None
     name = path
@@ -103,7 +111,8 @@ def _choose_parent(table: Table, path: str) -> str | None:
             value = table.entries[name].value
             is_folder = value is NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
             return name if is_folder else None
-    # Beside a label such as example.org/tier, another label keeps its slash too.
+    # Follow the file's style. The slash stays in the name if a sibling has the same first part, or if both names look
+    # like Kubernetes labels, such as example.org/tier.
     is_label = "." in name and any("." in prefix for prefix in table.name_prefixes)
     return None if is_label or name in table.name_prefixes else name
 
@@ -128,7 +137,10 @@ def _keep_type(old: Node, text: str) -> Node:
 
 
 def _is_number_like(old: Scalar, text: str) -> bool:
-    """Return whether both are integers or both are floats. After `tag: 16`, 1.10 is more likely a version."""
+    """Return whether `old` and `text` are both integers or both floats.
+
+    If `tag: 16` changes to 1.10, the new value is more likely a version than a number.
+    """
     if not JSON_NUMBER.fullmatch(text):
         return False
     is_integer = text.lstrip("-").isdigit()
@@ -137,13 +149,13 @@ def _is_number_like(old: Scalar, text: str) -> bool:
 
 
 def _is_ambiguous_like(old: Scalar, text: str) -> bool:
-    """Return whether `text` is of the same sort as `old`, as `no` is for `yes`, and `0600` for `0644`."""
+    """Return whether `text` is ambiguous too, with the same YAML 1.1 type as `old`, like `no` and `yes`."""
     is_ambiguous = text.isprintable() and read_unquoted(text).kind is Kind.AMBIGUOUS
     return is_ambiguous and implied_type(text) == implied_type(old.text) and is_loadable(text)
 
 
 def _keep_item_types(old: Node, new: Node) -> Node:
-    """Copy the quoting of strings and names from `old` to a changed list. The stored JSON does not record it."""
+    """Return the changed list `new` with the quoting of `old`. The JSON in the store does not record quoting."""
 
     def keep(before: Entry | None, after: Entry) -> Entry:
         return replace(before, value=_keep_item_types(before.value, after.value)) if before else after
@@ -163,10 +175,10 @@ def _keep_item_types(old: Node, new: Node) -> Node:
 
 def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]:
     """Pair each new item with the old item that it most likely came from, even if it has both moved and changed."""
-    owners: dict[tuple[str, str], list[int]] = {}  # for each part, the positions of the old items that have it
+    positions_by_part: dict[tuple[str, str], list[int]] = {}  # which old items have each part; see `_parts`
     for position, item in enumerate(old.written):
         for part in _parts(item.value):
-            owners.setdefault(part, []).append(position)
+            positions_by_part.setdefault(part, []).append(position)
 
     for before, after in align(old, new):
         if after is None:
@@ -174,7 +186,7 @@ def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]
         if before and to_json(before.value) == to_json(after.value):
             yield before, after
             continue
-        matches = [owners[part] for part in _parts(after.value) if part in owners]
+        matches = [positions_by_part[part] for part in _parts(after.value) if part in positions_by_part]
         # A part that only one old item has, such as `name: web`, is a vote for that item.
         votes = Counter(positions[0] for positions in matches if len(positions) == 1)
         if votes:
@@ -206,7 +218,7 @@ def _guess_type(text: str) -> Node:
 
 
 def _is_number(text: str) -> bool:
-    """Return whether `text` is a number as programs write one, unlike the version 3.10 or the commit 123e456."""
+    """Return whether `text` looks like a number that a program printed, unlike the version 3.10 or the hash 123e456."""
     if not JSON_NUMBER.fullmatch(text):
         return False
     if _INTEGER.fullmatch(text):
@@ -218,6 +230,7 @@ def _is_number(text: str) -> bool:
 
 
 def _parse_list(text: str) -> Node | None:
+    """Parse `text` as a JSON list. Return None if it is no list, or cannot be written to a file as a list."""
     if text.lstrip().startswith("["):
         with suppress(FormatError, RecursionError, UnicodeEncodeError):
             array = parse_json(text).root

@@ -1,4 +1,11 @@
-"""Converts between YAML and the tree, with PyYAML's parser and emitter."""
+"""Converts between YAML text and the tree of `kvclient.cli.formats.tree`, with PyYAML's parser and emitter.
+
+Reading records where each entry is in the text, so that an export can edit the file in place.
+
+YAML parsers disagree about some unquoted scalars: `no` is false in YAML 1.1, which PyYAML implements, and a string in
+YAML 1.2. Such a scalar is called *ambiguous*, as is a type that JSON lacks, such as a date. Its text is kept as
+written.
+"""
 
 import math
 import re
@@ -32,9 +39,11 @@ JSON_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?
 _DEPTH_MAX: Final = 100
 _WIDTH_MAX: Final = 2**31 - 1  # of a line; libyaml takes a C int
 _NODE_BYTES: Final = 100  # roughly the memory of a node, apart from its text
+
 _TAG: Final = "tag:yaml.org,2002:"
 _KNOWN_TAGS: Final = {_TAG + name for name in ("str", "int", "float", "bool", "null", "map", "seq")}
 _RESOLVER: Final[Any] = yaml.resolver.Resolver()
+
 _YAML_1_2_NUMBER: Final = re.compile(r"0o[0-7]+|[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
 _UP_TO_DASH: Final = re.compile(r"(?:\s|#[^\r\n]*|[&!]\S*)*+-")  # past comments, and the list's anchor and tag
 _UP_TO_COLON: Final = re.compile(r"(?:\s|#[^\r\n]*)*+:")
@@ -46,7 +55,7 @@ _UP_TO_COLON: Final = re.compile(r"(?:\s|#[^\r\n]*)*+:")
 @lru_cache(maxsize=1024)  # names and values recur
 def implied_type(text: str) -> str:
     """Return the type of an unquoted scalar in YAML 1.1, such as "str", "bool" or "timestamp"."""
-    tag: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))
+    tag: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))  # the pair marks the scalar as unquoted
     return tag.removeprefix(_TAG)
 
 
@@ -69,6 +78,7 @@ def is_loadable(text: str) -> bool:
 
 
 def _read_scalar(text: str, type_name: str) -> Scalar:
+    """Convert a scalar of the given YAML type to its JSON spelling, or else mark it as ambiguous."""
     with suppress(ValueError):  # Python rejects the very numbers that parsers disagree on, such as 010 and 22:22
         match type_name:
             case "str":
@@ -90,7 +100,7 @@ def _read_scalar(text: str, type_name: str) -> Scalar:
 
 
 def parse_yaml(text: str, number: int | None) -> Document:
-    """Parse the document with this number, or the only one. Raise `FormatError` if the text is malformed."""
+    """Parse document `number`, counting from 1, or for None the only document. Raise `FormatError` on bad text."""
     if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):  # the parser's own error has no line
         line = text.count("\n", 0, unprintable.start()) + 1
         raise FormatError(f"line {line}: YAML does not allow the character {unprintable[0]!r}")
@@ -103,7 +113,10 @@ def parse_yaml(text: str, number: int | None) -> Document:
 
 
 def warn_of_ambiguous_lists(root: Table) -> Iterator[str]:
-    """Yield a warning for each list with an ambiguous scalar. Outside lists, the store does not have to pick a type."""
+    """Yield a warning for each list that contains an ambiguous scalar.
+
+    A list is stored as JSON, which forces a type on each item. A scalar outside a list is stored as untyped text.
+    """
     for path, entry in leaves(root):
         item = next(_ambiguous_entries(entry.value), None)
         if item is not None:
@@ -130,10 +143,11 @@ class _Composer:
         self._events: Iterator[Any] = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
         self._anchors: dict[str, tuple[Node, int]] = {}  # each anchor's node, and its expanded size in bytes
         self._size_bytes = 0  # the size of the nodes so far, with aliases expanded
-        self._alias_bytes = 0
+        self._alias_bytes = 0  # the part of that size that comes from aliases
         self._end = 0  # where the last node ends in the text, without the comments and blank lines after it
 
     def document(self, number: int | None) -> Document:
+        """Read all documents, and return the one that `number` selects. Empty documents do not count."""
         documents: list[Document] = []
         for event in self._events:
             if not isinstance(event, yaml.NodeEvent):
@@ -156,6 +170,7 @@ class _Composer:
         return Document(root, event.start_mark.index, self._end)
 
     def _node(self, event: Any, path: Path) -> Node:
+        """Read the node that begins with `event`, and consume the rest of its events."""
         if isinstance(event, yaml.AliasEvent):
             return self._alias(event)
         if len(path) > _DEPTH_MAX:
@@ -188,6 +203,7 @@ class _Composer:
         return read_unquoted(event.value)
 
     def _end_of_block_scalar(self, event: Any) -> int:
+        """Return where a `|` or `>` scalar ends in the text, without the line breaks that only follow it."""
         start: int = event.start_mark.index
         source = self._text[start : event.end_mark.index]
         if event.value.endswith("\n\n"):  # with |+, the blank lines belong to the value
@@ -236,17 +252,18 @@ class _Composer:
         for entry in written:
             if entry.is_merge:
                 merged |= _merged_entries(entry)
-        own = index_by_name((entry for entry in written if not entry.is_merge), path)
-        inherited = {name: entry for name, entry in merged.items() if name not in own}
-        return Table(inherited | own, written, is_block=not parent.flow_style)
+        explicit_entries = index_by_name((entry for entry in written if not entry.is_merge), path)
+        inherited_entries = {name: entry for name, entry in merged.items() if name not in explicit_entries}
+        return Table(inherited_entries | explicit_entries, written, is_block=not parent.flow_style)
 
     def _member(self, event: Any, path: Path) -> Entry:
+        """Read one `name: value` entry of a mapping. `event` is the event of the name."""
         name_node = self._node(event, (*path, "?"))
         if not isinstance(name_node, Scalar):
             raise _error(event, "a name must be text; if this is a template's {{ }}, render or quote it")
         name = getattr(event, "value", name_node.text)  # as it is written, unless it is an alias
         start = event.start_mark.index
-        if self._text.endswith("? ", 0, start):
+        if self._text.endswith("? ", 0, start):  # YAML's marker for an explicit key
             start -= len("? ")
 
         value_start = self._skip(_UP_TO_COLON)
@@ -256,7 +273,7 @@ class _Composer:
         return Entry(name, value, event.start_mark.line + 1, place, has_plain_name=name_node.kind is not Kind.STRING)
 
     def _skip(self, pattern: re.Pattern[str]) -> int:
-        """Return the end of the punctuation that follows the last node. The parser has no event for it."""
+        """Return the offset after the dash or colon that follows the last node. The parser has no events for these."""
         match = pattern.match(self._text, self._end)
         return match.end() if match else self._end
 
@@ -267,6 +284,7 @@ class _Composer:
 
 
 def _merged_entries(merge: Entry) -> dict[str, Entry]:
+    """Return the entries that a `<<` supplies. If several of its mappings have a name, the first mapping wins."""
     entries: dict[str, Entry] = {}
     sources = merge.value.written if isinstance(merge.value, Array) else [merge]
     for source in sources:
@@ -278,7 +296,7 @@ def _merged_entries(merge: Entry) -> dict[str, Entry]:
 
 
 def _error(event: Any, problem: str) -> FormatError:
-    """Name the line but none of its text: what looks like a tag or an alias may be an unquoted password."""
+    """Return an error that gives the line number but not the text. An apparent tag or alias may be a password."""
     return FormatError(f"line {event.start_mark.line + 1}: {problem}")
 
 
@@ -314,16 +332,19 @@ def to_yaml(node: Array | Table, *, inline: bool = False, quote_lines: bool = Fa
 
 
 def _represent_scalar(scalar: Scalar, *, quote_lines: bool) -> yaml.ScalarNode:
+    """Choose a tag and a quoting style with which the scalar is read back with the same text and type."""
     text = scalar.text
     if scalar.kind is Kind.NUMBER and implied_type(text) == "str":  # YAML 1.1 needs a tag to read 1e-05 as a number
         return yaml.ScalarNode(_TAG + "float", text)
     if scalar.kind is not Kind.STRING:
         return yaml.ScalarNode(_TAG + implied_type(text), text)
     style = scalar.quote
-    if not text.replace("\n", "").isprintable():  # only escapes keep Unicode's other line breaks
+    # Only double quotes allow escapes, which Unicode's other line breaks need.
+    if not text.replace("\n", "").isprintable():
         style = '"'
     elif "\n" in text:
-        ends_with_blank_line = not text.splitlines()[-1]  # as a block, it would take in the blank lines after it
+        # After `|`, such a string would absorb the blank lines that follow it in the file.
+        ends_with_blank_line = not text.splitlines()[-1]
         style = '"' if quote_lines or ends_with_blank_line else "|"
     elif text.lower() in ("y", "n") or _YAML_1_2_NUMBER.fullmatch(text):
         style = style or "'"  # PyYAML reads these as text, but other parsers do not

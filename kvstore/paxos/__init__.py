@@ -1,6 +1,7 @@
 """Multi-Paxos without I/O: agree on a log of opaque values. The entry point is `Paxos`.
 
-docs/guides/paxos-library.md lists the duties of its caller, the *driver*, and examples/minimal_store is a small one.
+The code that calls `Paxos` and performs its I/O is the *driver*. docs/guides/paxos-library.md lists the driver's
+duties, and examples/minimal_store contains a small driver.
 
 Each log position, a `Slot`, is one instance of Paxos. A value is *chosen* once a quorum has accepted it in one
 `Ballot`. It is *decided* on a node once that node knows the chosen values of its slot and of all earlier slots.

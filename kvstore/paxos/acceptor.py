@@ -98,13 +98,15 @@ class Acceptor:
 
     def _must_abstain(self, message: Accept, stored: AcceptedValue | None, decided_end: Slot) -> bool:
         """Return whether to ignore an Accept that the promise allows. Not voting is always safe (§2.2)."""
-        # Earlier slots are decided and truncated. Later ones would stay in memory without bound.
+        # Slots below this range are decided and truncated. Votes beyond it would fill the memory without bound.
         if not self.first_slot <= message.slot < decided_end + self._config.lookahead_slots:
             return True
-        # Another value may have been chosen, in a higher ballot that this node never promised.
+        # A vote must not overwrite a decided value. The promise alone does not prevent that, because the value may have
+        # been chosen in a higher ballot that this node never promised.
         if stored is None:
-            return message.slot < decided_end  # the decided value is no longer in memory to compare
-        # A proposer whose disk was rolled back can also reuse a ballot.
+            return message.slot < decided_end  # a decided value that has left memory cannot be compared
+        # The stored value must not change if it is known to be chosen (learned or decided), or if it was accepted in
+        # this same ballot. A ballot can carry a second value if its proposer's disk was rolled back.
         is_fixed = stored.learned or message.slot < decided_end or stored.ballot == message.ballot
         return is_fixed and stored.value != message.value
 
@@ -151,6 +153,7 @@ class Acceptor:
         self._pending_overwrites.pop(slot, None)
 
     def _store(self, slot: Slot, newest: AcceptedValue) -> None:
+        """Keep the latest record of `slot`. If it replaces another value, note its write for `is_safe_to_decide`."""
         stored = self.accepted.get(slot)
         if stored is not None and (stored.value != newest.value or slot in self._pending_overwrites):
             self._pending_overwrites[slot] = self._barrier.latest_write_id

@@ -1,7 +1,8 @@
 """Catch-up: how a lagging node chooses when, and from which peer, to fetch the decided slots that it has missed.
 
-Most messages carry their sender's `decided_end`, the slot below which it knows every decision. A node that sees a
-higher one than its own sends `CatchUp`, which the peer answers in `Learner.serve_catch_up`.
+Most messages carry their sender's `decided_end`, the slot below which the sender knows every decision. A node that sees
+a higher `decided_end` than its own sends `CatchUp`. The peer answers in `Learner.serve_catch_up` with a *page*: as many
+consecutive decided slots as fit in one message.
 """
 
 from kvstore.paxos.acceptor import size_of
@@ -26,9 +27,9 @@ class CatchUpScheduler:
         self.peers_decided_end = Slot(0)  # the highest that any peer has reported
         self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
-        self._page_start: Slot | None = None  # of the request in flight
+        self._page_start: Slot | None = None  # the first slot of the request in flight, or None without a request
         self._asked_at: dict[AcceptorId, float] = {}  # when each peer was first asked for that page
-        self._round_trip_s = 0.0  # of the last page
+        self._round_trip_s = 0.0  # how long the last page took to arrive
         self.window = Window(config, bytes_max=config.page_bytes_max)
         self._empty_responses = 0
 

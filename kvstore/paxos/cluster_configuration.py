@@ -1,4 +1,4 @@
-"""What kvstore's server records about its members, in addition to who votes.
+"""The configuration that kvstore's server uses, which adds addresses and other details to the list of members.
 
 The algorithm never imports this module: it carries a subclass of `Configuration` through the log unchanged. The class
 is here because the acceptor log, the replica and the peer transport all need it.
@@ -13,7 +13,7 @@ from kvstore.paxos.types import AcceptorId, Configuration
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfiguration(Configuration):
-    """The members of a kvstore cluster. `kvstore.replica.membership.changes` derives each from the one before.
+    """The members of a kvstore cluster. Each change derives a new instance in `kvstore.replica.membership.changes`.
 
     Attributes:
         addresses: Peer address (`host:port`) of each member.
@@ -21,7 +21,7 @@ class ClusterConfiguration(Configuration):
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
         removed: The last acceptor id of each node id that is no longer in use.
-        version: The cluster version: that of the formats which every member supports.
+        version: The cluster version, which names the formats that every member supports.
         change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
             that the leader made by itself, such as an automatic promotion.
     """
@@ -36,7 +36,7 @@ class ClusterConfiguration(Configuration):
 
     @classmethod
     def of(cls, configuration: Configuration) -> Self:
-        """Narrow the type of a configuration that `Paxos` has handed back. A server gives it no other kind."""
+        """Narrow the type of a configuration returned by `Paxos`. The server only ever proposes this subclass."""
         assert isinstance(configuration, cls), f"{configuration} lacks the fields of a cluster"
         return configuration
 

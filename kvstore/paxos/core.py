@@ -125,8 +125,8 @@ class Paxos:
     def heard_from(self, peer: AcceptorId, now: float, *, may_be_decided: bool = False) -> None:
         """Report that more of an incomplete message has arrived, so that a slow link is not taken for a dead one.
 
-        Call this about once per heartbeat interval while it holds. Set `may_be_decided` if the connection carries
-        `Decided` messages, which are then not requested again.
+        Call this about once per heartbeat interval while the message is arriving. Set `may_be_decided` if the
+        connection carries `Decided` messages, so that their slots are not requested again meanwhile.
         """
         self._advance_clock(now)
         self._on_sign_of_life(peer)
@@ -164,7 +164,8 @@ class Paxos:
     def confirm_leadership(self, now: float, asker: Asker | None = None) -> ReadId:
         """Request a read index for a linearizable read (Raft thesis, §6.4).
 
-        An `asker` counts towards the quorum. The index is then valid only for the reads that it asked for.
+        An `asker`, the follower that requested the index, counts towards the quorum. The index is then valid only for
+        the reads that this follower asked for.
 
         Returns:
             An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
@@ -176,7 +177,7 @@ class Paxos:
         return self._proposer.confirm_leadership(asker, self._now)
 
     def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool = False) -> None:
-        """Stop proposing, and make `target` campaign once all slots in flight are decided, or else `at_once`.
+        """Stop proposing, and make `target` campaign once all slots in flight are decided, or now if `at_once`.
 
         Raises:
             NotLeader: If this node is not the leader.
@@ -405,7 +406,7 @@ class Paxos:
             self._follower.follow(sender, message, self._now)
 
     def _on_accepted(self, sender: AcceptorId, message: Accepted) -> None:
-        """Count a vote. One from a peer in that peer's own ballot is a leader's shared vote."""
+        """Count a vote. A peer's vote in that peer's own ballot is a leader's shared vote (see `shared_votes`)."""
         is_from_peer = sender != self._acceptor_id
         is_in_own_ballot = sender == message.ballot.acceptor_id
         if is_from_peer and is_in_own_ballot:
@@ -458,7 +459,8 @@ class Paxos:
             election.restart_timer(Delay.CAMPAIGN, self._now)
 
     def _on_election_timeout(self) -> None:
-        self._election.set_leader(None, self._election.ballot)  # even a node that cannot campaign gives up on it
+        # Even a node that cannot campaign gives up on the leader.
+        self._election.set_leader(None, self._election.ballot)
         if self._acceptor.promised > self._barrier.durable_promise:
             # This node's promise is not durable yet. A new campaign would only wait for the same disk.
             self._election.restart_timer(Delay.CAMPAIGN, self._now)

@@ -115,9 +115,10 @@ class DurabilityBarrier:
 
     def __init__(self, *, durable_promise: Ballot) -> None:
         self.durable_promise = durable_promise  # highest promise known to be on disk
-        self._records: list[Record] = []  # of the next write
-        self.latest_write_id = WriteId(0)  # of the write that contains the most recent record
+        self._records: list[Record] = []  # the records of the next write
+        self.latest_write_id = WriteId(0)  # the write that contains the most recent record
         self._durable_write_id = WriteId(0)
+        # The held messages and the promises that are not durable yet, each with the write that it waits for.
         self._waiting: deque[tuple[WriteId, AcceptorId, Message]] = deque()
         self._promises: deque[tuple[WriteId, Ballot]] = deque()
 

@@ -43,7 +43,7 @@ class ReadReady:
 class LogRead:
     """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk.
 
-    The `Decided` message ends before the slot that would exceed `bytes_max`, but holds at least one.
+    The `Decided` message ends before the slot that would exceed `bytes_max`, but holds at least one slot.
     """
 
     requester: AcceptorId

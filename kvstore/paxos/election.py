@@ -16,14 +16,16 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
 class FailureDetector:
     """Counts a peer as alive for one election timeout after each sign of life.
 
-    The signs are a message of the current ballot between a leader and its follower, and a large message that is on its
-    way. Other messages do not count: a deposed leader still sends PreVote, and so does a follower that hears nothing.
+    There are two signs of life: a message of the current ballot between a leader and its follower, and a large message
+    that is still arriving. Other messages do not count, because a deposed leader still sends PreVote, and so does a
+    follower that hears nothing.
 
     The timeout does not adapt to the round-trip time, because latency delays messages without spacing them out.
     """
 
     def __init__(self, config: PaxosConfig) -> None:
         self._timeout_s = config.election_timeout_s
+        # The time from which each peer counts as silent, unless it gives another sign of life.
         self._silent_at: dict[AcceptorId, float] = {}
 
     def heard_from(self, peer: AcceptorId, now: float) -> None:
@@ -58,7 +60,10 @@ class Unit(enum.Enum):
 
 @enum.unique
 class Delay(enum.Enum):
-    """How long after each event a node starts a pre-vote: a random multiple of a unit, between two factors."""
+    """How long after each event a node starts a pre-vote.
+
+    Each value is (lowest factor, highest factor, unit). The delay is the unit times a random factor in that range.
+    """
 
     STARTED = 1.5, 3.0, Unit.HEARTBEAT  # time for a heartbeat to arrive; an early pre-vote is harmless
     LEADER_HEARD = 1.0, 2.0, Unit.TIMEOUT

@@ -16,7 +16,10 @@ _ACCEPT_WINDOW_BYTES_MAX: Final = 32 << 20
 
 
 class Window:
-    """A size in `bytes` that a link delivers within a quarter of the election timeout, beyond its idle round trip."""
+    """An adaptive limit, `bytes`, on the data in flight on one link.
+
+    The limit aims at the amount of data that adds a quarter of the election timeout to the link's idle round trip.
+    """
 
     def __init__(self, config: PaxosConfig, *, bytes_max: int) -> None:
         self._delay_max_s = config.election_timeout_s / 4
@@ -43,26 +46,33 @@ class Window:
 
 
 class _Mark(NamedTuple):
+    """The position of a heartbeat in the stream of Accepts to one member."""
+
     heartbeat_number: int
     sent_bytes: int  # the total size of the Accepts sent before that heartbeat
     ahead_bytes: int  # how many of those bytes were not yet known to be delivered
 
 
 class AcceptFlow:
-    """The Accepts on their way to one member. A reply to a heartbeat shows that earlier ones have left the link.
+    """Tracks the Accepts on their way to one member.
 
-    Votes cannot show this, because a member does not vote for every Accept.
+    A reply to a heartbeat shows that the Accepts sent before that heartbeat have left the link. Votes cannot show this,
+    because a member does not vote for every Accept.
     """
 
     def __init__(self, config: PaxosConfig) -> None:
         self._window = Window(config, bytes_max=_ACCEPT_WINDOW_BYTES_MAX)
+        # Running totals of the Accepts: sent, sent before the latest heartbeat, and known to have left the link.
         self._sent_bytes = 0
         self._marked_bytes = 0
         self._delivered_bytes = 0
         self._marks: deque[_Mark] = deque()
 
     def try_send(self, size_bytes: int) -> bool:
-        """Count an Accept as sent, unless the window is full. The last Accept may exceed it, so any size can pass."""
+        """Count an Accept as sent, or return False if the window is full.
+
+        The last Accept may overfill the window, so that an Accept of any size can pass.
+        """
         if self._sent_bytes - self._delivered_bytes >= self._window.bytes:
             return False
         self._sent_bytes += size_bytes

@@ -71,7 +71,7 @@ class Follower:
     def decide_announced(self) -> None:
         """Decide the slots that the leader has announced and that waited only for a gap before them to be filled."""
         ballot, end = self._announced
-        if ballot >= self._acceptor.promised:  # the same as receiving that message again now
+        if ballot >= self._acceptor.promised:  # as if the leader's announcement arrived again now
             self._learner.decide_below(end, ballot=ballot)
 
     def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, context: bytes, now: float) -> None:

@@ -199,8 +199,8 @@ class LeaderState:
     def take_accepts_due(self, member: AcceptorId, reply: HeartbeatReply, now: float) -> list[tuple[Slot, Value]]:
         """Return the withheld and the lost Accepts to send to a member that has answered a heartbeat.
 
-        A timer alone would repeat Accepts that still wait on a slow link. One counts as lost only if a later heartbeat
-        has arrived, and the member is not waiting for its disk.
+        A timer alone would repeat Accepts that still wait on a slow link. An Accept therefore counts as lost only if a
+        later heartbeat has reached the member, and the member is not waiting for its disk.
         """
         due = []
         for slot, proposal in self.in_flight.items():

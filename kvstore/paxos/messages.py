@@ -74,7 +74,8 @@ class Accept:
 class Accepted:
     """Phase 2b: the sender durably accepted every slot in [start, end) in exactly this ballot.
 
-    Followers send it to the leader. The leader *shares* its own with a follower that is a quorum together with it.
+    Followers send this message to the leader. The leader may also *share* its own vote, by sending this message to a
+    follower if the two nodes form a quorum (see `shared_votes`).
     """
 
     ballot: Ballot
@@ -122,12 +123,15 @@ class HeartbeatReply:
 
 @immutable
 class Receiving:
-    """Says that a large message from the receiver is still arriving. It shows life, but confirms no leadership."""
+    """Says that a large message from the receiver is still arriving.
+
+    This shows that the sender is alive, but does not confirm the receiver's leadership.
+    """
 
 
 @immutable
 class CatchUp:
-    """Requests the decided slots from `page_start` on, up to these limits. One slot is sent even if it is larger."""
+    """Requests the decided slots from `page_start` on, up to these limits. The first slot may exceed `bytes_max`."""
 
     page_start: Slot
     entries_max: int = 1

@@ -13,6 +13,8 @@ from kvstore.paxos.types import AcceptorId, Ballot, Slot
 
 @dataclass(slots=True)
 class _PartialPromise:
+    """The pages received so far of one acceptor's promise."""
+
     next_page_start: Slot
     entries: list[AcceptedEntry] = field(default_factory=list)
 

@@ -68,7 +68,7 @@ class Proposer:
         self._election = election
         self._detector = election.detector
         self.role = Role.FOLLOWER
-        self.phase_one: PhaseOne | None = None  # of a candidate or a leader
+        self.phase_one: PhaseOne | None = None  # None while this node is a follower
         self.leader_state: LeaderState | None = None
         self._campaign_started_at = -inf
         self._next_proposal_id = 1

@@ -34,7 +34,10 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True)
 def immutable(kind: type[_T]) -> type[_T]:
-    """Make a dataclass that is frozen only for the type checker. A frozen one takes several times as long to create."""
+    """Make a dataclass that is frozen only for the type checker.
+
+    Instances of a dataclass that is frozen at run time take several times as long to create.
+    """
     return dataclass(slots=True, unsafe_hash=True)(kind)
 
 
@@ -49,7 +52,7 @@ def node_id_of(acceptor_id: AcceptorId) -> NodeId:
 
 
 def generation_of(acceptor_id: AcceptorId) -> int:
-    """Return how many acceptors had this one's node id before it."""
+    """Return how many earlier acceptors had the same node id."""
     return acceptor_id >> _GENERATION_SHIFT
 
 

@@ -1,5 +1,8 @@
 """Conversions between the linearizability checker's model and the replica's protobuf messages.
 
+An *action* is a read or write in the terms of that model (`kvstore.sim.linearizability.model`). Simulated clients
+convert their actions to requests, and the checkers convert decided log entries back to actions.
+
 A put batch is one log entry that holds several puts. The checkers receive it as single puts, and so also verify that a
 batch has the same effect as its puts would have one by one.
 """
@@ -48,7 +51,7 @@ _TARGET_NAMES: Final = {target: name for name, target in _TARGETS.items()}
 
 
 def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Yield one entry per request."""
+    """Yield the entries, with each put batch replaced by one entry for each of its puts."""
     return chain.from_iterable(map(split_entry, entries))
 
 
@@ -100,7 +103,7 @@ def action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
             return Put(entry.put.key, entry.put.value, entry.put.lease)
         case "delete_range":
             return Delete(entry.delete_range.key, entry.delete_range.range_end)
-        case "txn" if not entry.txn.compare:  # The lock service's put, followed by a read; or a grant and a put.
+        case "txn" if not entry.txn.compare:  # Either the lock service's put and read, or a lease grant and a put.
             (put,) = (operation.request_put for operation in entry.txn.success if operation.HasField("request_put"))
             return Put(put.key, put.value, put.lease)
         case "txn":
@@ -112,6 +115,7 @@ def action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
 
 
 def _txn(action: CompareAndSwap) -> TxnRequest:
+    """Build a transaction that writes or deletes the key if the comparison holds, and otherwise reads the key."""
     compare = Compare(key=action.key, target=_TARGETS[action.compare], result=Compare.EQUAL)
     setattr(compare, action.compare, action.expected)
     if action.value is None:
@@ -123,15 +127,18 @@ def _txn(action: CompareAndSwap) -> TxnRequest:
 
 
 def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
+    """Convert a transaction with one comparison, built by `_txn` or by the lock service, to an action."""
     (compare,) = request.compare
     (change,) = request.success
     name = _TARGET_NAMES[compare.target]
     value = change.request_put.value if change.HasField("request_put") else None
-    queue = b"".join(inner.key for inner in change.request_txn.compare)  # the lock service spares a queue's oldest key
+    # Only the lock service nests a transaction. It deletes a waiter's key unless that is the oldest in its queue.
+    queue = b"".join(inner.key for inner in change.request_txn.compare)
     return CompareAndSwap(compare.key, name, getattr(compare, name), value, queue)  # type: ignore[arg-type]
 
 
 def _previous_key_values(response: TxnResponse) -> tuple[KeyValue, ...]:
+    """Return the key as it was before a compare-and-swap, or an empty tuple if the key did not exist."""
     operation = response.responses[-1]
     match operation.WhichOneof("response"):
         case "response_put":

@@ -3,6 +3,8 @@
 The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
 has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
 acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
+
+`Nemesis`, which injects the faults, calls the administrator. A *spare* machine is one that has no node in service.
 """
 
 from itertools import count
@@ -93,7 +95,8 @@ class Administrator:
     def _has_undetected_rollback(self) -> bool:
         """Return whether a node's data directory was restored from an old copy, and no peer has noticed yet.
 
-        Peers notice by remembering how far that node's log had got. A new node could not, so none may join meanwhile.
+        Peers notice because they remember the last record of that node's log. A new node has no such memory, so no node
+        may join until the rollback is detected.
         """
         return any(machine.disk.is_rolled_back for machine in self._world.machines.values() if machine.is_in_service)
 
@@ -109,11 +112,12 @@ class Administrator:
         return next(node_id for node_id in count(machine_id) if configuration.acceptor_id_of(NodeId(node_id)) is None)
 
     def _request(self, change: Change, rng: Random) -> None:
+        """Request `change` through a random node. After half of the removals, destroy the removed node's disk."""
         world = self._world
-        before = {machine_id: machine.acceptor_id for machine_id, machine in world.machines.items()}
+        acceptors_before = {machine_id: machine.acceptor_id for machine_id, machine in world.machines.items()}
 
         def destroy_removed(outcome: ChangeOutcome) -> None:
-            for machine_id, acceptor in before.items():
+            for machine_id, acceptor in acceptors_before.items():
                 if acceptor in outcome.configuration.removed and world.machines[machine_id].acceptor_id == acceptor:
                     world.machines[machine_id].destroy()
 

@@ -53,8 +53,8 @@ _LABELS: Final[Mapping[type, str]] = {
 
 def format_event(event: Event) -> str:
     """Format an event, starting with its simulated time."""
-    shown = {name: value for name, value in _fields_set(event).items() if name != "at"}
-    return f"{event.at:11.6f} {type(event).__name__} {_format_fields(shown)}"
+    shown_fields = {name: value for name, value in _fields_set(event).items() if name != "at"}
+    return f"{event.at:11.6f} {type(event).__name__} {_format_fields(shown_fields)}"
 
 
 def describe(value: object) -> str:
@@ -119,6 +119,7 @@ def distinct_labels(first: Value, second: Value) -> tuple[str, str]:
 
 
 def _label_with_identity(value: Value) -> str:
+    """Label a batch with its commands and its name. Describe any other value in full."""
     batch = _try_decode(value) if isinstance(value, Payload) else None
     return describe(value) if batch is None else f"{label(batch)} ({_name_batch(batch)})"
 
@@ -153,6 +154,7 @@ def _label_commands(value: Payload | CommandBatch | Entry | Put | PutRequest) ->
 
 
 def _try_decode(payload: Payload) -> CommandBatch | None:
+    """Return the batch of commands in `payload`, or None if the payload is not a batch."""
     try:
         return CommandBatch.FromString(payload.data)
     except DecodeError:  # tests of Paxos without the store propose arbitrary bytes

@@ -1,6 +1,7 @@
 """Trace events, the `Trace` that publishes them, and the client calls that they describe.
 
-Events name a node by the id of its machine. They are formatted only on demand, by the module `event_text`. An
+Each part of the simulator emits an event for what it does. Checkers, diagrams and the command line subscribe to the
+trace. Events name a node by the id of its machine. They are formatted only on demand, by the module `event_text`. An
 *iteration* is one pass of a node's main loop, which handles everything in its inbox.
 """
 
@@ -50,7 +51,7 @@ AnyMessage = Message | ReplicaMessage
 LeaseOrLockRequest = LeaseGrantRequest | LeaseKeepAliveRequest | LeaseRevokeRequest | LockRequest | UnlockRequest
 
 Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockResponse | Failed | Unknown
-"""`Failed` means that the request will never take effect; `Unknown` that it may have, or still may."""
+"""The answer to a call. After `Failed` the request never takes effect. After `Unknown` it may, now or later."""
 
 
 def grant_in(entry: Entry) -> LeaseGrantRequest:
@@ -66,7 +67,7 @@ class Attempt:
     """A request that a client sends to one node, without retries.
 
     All attempts of one write carry the same `session` id and `sequence` number, so that the store applies it only once.
-    Both are 0 if the client does not number the request. The action `OpenRetrySession` asks for a new session id.
+    Both numbers are 0 if the client has no session. The action `OpenRetrySession` asks for a new session id.
     """
 
     node: MachineId
@@ -156,7 +157,7 @@ class LogWriteStarted(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class LogWritePersisted(_NodeEvent):
-    """A write became durable. With `during_crash`, the process crashed before it could find that out."""
+    """A write became durable. With `during_crash`, the process crashed before it learned of the sync."""
 
     write: LogWrite
     during_crash: bool
@@ -291,7 +292,7 @@ class LinkLost(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class FaultBegan(Event):
-    """An injected fault took effect."""
+    """An injected fault took effect. `kind` is the value of its `FaultKind`, and `text` describes the fault."""
 
     fault_id: int
     kind: str
@@ -327,7 +328,7 @@ class ClientReturned(Event):
 
 @dataclass(frozen=True, slots=True)
 class PhaseBegan(Event):
-    """The "safety" phase (with faults) or the "liveness" phase (without) of a simulation began."""
+    """A phase of the simulation began: "safety", in which faults occur, or "liveness", in which they have stopped."""
 
     phase: str
 

@@ -1,7 +1,8 @@
-"""Fault kinds, failpoints and the random generation of fault plans, which the simulator then executes.
+"""Fault kinds, failpoints and the random generation of fault plans.
 
-A plan is plain data and its faults share no random generator. A failing run can therefore be repeated with a subset of
-the plan to find the faults that matter.
+A *plan* lists the faults of one run, each with its start and end time. `SimulationConfig.from_seed` draws the plan, and
+`Nemesis` executes it. A plan is plain data and its faults share no random generator. A failing run can therefore be
+repeated with a subset of the plan to find the faults that matter.
 """
 
 import enum
@@ -26,6 +27,7 @@ FAILPOINTS: Final = (
 """Where a node can be made to crash: as it writes its log, sends messages, applies entries or truncates the log."""
 
 
+# Directed links, as (sender, receiver) pairs.
 Links = tuple[tuple[MachineId, MachineId], ...]
 
 
@@ -102,6 +104,7 @@ CORRUPTION_FAULTS: Final = (
 """Faults after which a node's log is gone, is damaged, or is older than what its peers have already seen."""
 
 
+# The faults that can affect any set of links. The links of a partition, in contrast, have a particular shape.
 _LINK_FAULTS: Final = (
     FaultKind.LOSS,
     FaultKind.DUPLICATION,
@@ -122,7 +125,7 @@ _WEIGHTS: Final = {
     FaultKind.STREAM_STALL: 0.5,
     FaultKind.BLACK_HOLE: 0.5,
 }
-"""Relative frequencies; the default is 1."""
+"""How often each kind of fault is drawn, relative to the other kinds. A kind that is not listed has weight 1."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,7 +185,7 @@ def draw_plan(
     if not enabled_kinds:
         enabled_kinds = [rng.choice(kinds)]
     weights = [_WEIGHTS.get(kind, 1.0) for kind in enabled_kinds]
-    gap_s = end_s / rng.choice(mean_fault_count_choices)
+    mean_gap_s = end_s / rng.choice(mean_fault_count_choices)
     length_s = election_timeout_s * rng.choice((0.3, 1.0, 2.0))
 
     plan: list[Fault] = []
@@ -199,7 +202,7 @@ def draw_plan(
             fastest = 1 + clock_drift / 2
             fault = replace(fault, amount=min(max(fault.amount, slowest), fastest))
         plan.append(fault)
-        at += rng.expovariate(1.0 / gap_s)
+        at += rng.expovariate(1.0 / mean_gap_s)
     return tuple(plan)
 
 
@@ -219,8 +222,8 @@ def draw_fixed_count(
     for fault_id, at in enumerate(start_times, first_id):
         kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
         # Replacements last longer, because a node can be replaced only after being silent for an election timeout.
-        timeouts = rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
-        length_s = election_timeout_s * timeouts
+        length_in_timeouts = rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
+        length_s = election_timeout_s * length_in_timeouts
         if kind in IMPAIRMENT_FAULTS:
             length_s = election_timeout_s * rng.uniform(1.0, 8.0)
         fault = _draw(
@@ -247,6 +250,7 @@ def _draw(
     until: float,
     election_timeout_s: float,
 ) -> Fault:
+    """Draw the target and the parameters of a fault whose kind and times are given."""
     return Fault(
         id=fault_id,
         kind=kind,
@@ -262,6 +266,7 @@ def _draw(
 
 
 def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> float:
+    """Draw `Fault.amount`, whose unit depends on `kind`. Return 0 for the kinds that have no amount."""
     match kind:
         case FaultKind.LOSS | FaultKind.CLIENT_LOSS:
             return rng.choice((0.02, 0.1, 0.3))
@@ -290,6 +295,7 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
 
 
 def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> Links:
+    """Draw `Fault.links`. An empty result stands for all links of the target node."""
     pairs = [(a, b) for a in nodes for b in nodes if a != b]
     if not pairs:
         return ()

@@ -1,4 +1,9 @@
-"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end."""
+"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end.
+
+`Simulation` starts the nemesis with the run, and stops it when the cluster is to recover. Each kind of fault has an
+*injector*, a function that takes the fault and the target machine. The injector applies the fault, and returns a
+function that reverts it. It returns None if the fault does not apply, such as a crash of a node that is already down.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -59,6 +64,7 @@ class Nemesis:
         self._world = world
         self._plan = plan
         self._administrator = Administrator(world)
+        # The faults in effect, by fault id, each with the function that reverts it.
         self._active: dict[int, tuple[Fault, _Undo]] = {}
         self._stopped = False
         self._injectors: dict[FaultKind, Callable[[Fault, Machine], _Undo | None]] = {
@@ -103,12 +109,13 @@ class Nemesis:
             _repair(machine)
 
     def _fire(self, fault: Fault) -> None:
+        """Choose the fault's target machine, inject the fault, and schedule its end."""
         if self._stopped:
             return
-        node = self._world.leader() if fault.targets_leader else None
+        leader = self._world.leader() if fault.targets_leader else None
         in_service = [machine_id for machine_id, machine in self._world.machines.items() if machine.is_in_service]
         # `fault.node` counts from 1. It wraps around, because the plan cannot know how many machines are in service.
-        target = node or in_service[(fault.node - 1) % len(in_service)]
+        target = leader or in_service[(fault.node - 1) % len(in_service)]
         undo = self._inject(fault, target)
         if undo is None:
             return
@@ -132,6 +139,7 @@ class Nemesis:
     # The network
 
     def _links(self, fault: Fault, machine: Machine) -> Links:
+        """Return the links that the fault names, or else all links to and from `machine`."""
         if fault.links:
             return fault.links
         return tuple(link for link in self._world.network.links if machine.id in link)
@@ -142,6 +150,7 @@ class Nemesis:
         return tuple(dict.fromkeys(pairs))
 
     def _impair_links(self, fault: Fault, machine: Machine) -> _Undo | None:
+        """Translate a fault of the plan into a `LinkFault`, and apply that to the fault's links."""
         match fault.kind:
             case FaultKind.LOSS:
                 link_fault = LinkFault(loss=fault.amount)
@@ -180,6 +189,7 @@ class Nemesis:
         return undo
 
     def _flap_links(self, fault: Fault, machine: Machine) -> _Undo | None:
+        """Alternately cut and restore the links, every `fault.amount` seconds."""
         if not self._links(fault, machine):
             return None
 
@@ -256,6 +266,7 @@ class Nemesis:
         return None
 
     def _restart_loop(self, fault: Fault, machine: Machine) -> _Undo | None:
+        """Kill and restart a node at short random intervals until the fault ends."""
         if machine.state is ProcessState.DOWN:
             return None
         rng = self._rng(fault)
@@ -276,6 +287,7 @@ class Nemesis:
         return machine.start_if_down
 
     def _arm_failpoint(self, fault: Fault, machine: Machine) -> _Undo | None:
+        """Make a node crash at the fault's failpoint, and restart it a random time after the crash."""
         if not machine.is_up:
             return None
         pause_s = self._world.config.election_timeout_s * self._rng(fault).uniform(0.01, 1.0)
@@ -303,7 +315,7 @@ class Nemesis:
         return restart_all
 
     def _fill_disk(self, fault: Fault, machine: Machine) -> _Undo:
-        """Fill a disk. Some programs go on to take the space that the node frees by deleting its reserve."""
+        """Fill a disk, as another program would. Half of the time, keep taking any space that the node frees."""
         volume = machine.disk.volume
         is_greedy = self._rng(fault).random() < 0.5
 
@@ -401,6 +413,7 @@ def _no_undo() -> None:
 
 
 def _repair(machine: Machine) -> None:
+    """Cancel pending disk faults, restore the clock rate, and resume or restart the node."""
     machine.disk.next_write_fails = False
     machine.disk.next_write_stalls_s = 0.0
     machine.set_clock_rate(1.0)

@@ -1,11 +1,12 @@
-"""One randomized run, drawn from a seed: a safety phase with faults, then a liveness phase without.
+"""One randomized run, drawn from a seed: a safety phase with faults, then a liveness phase without new faults.
 
 In the safety phase, clients run while the nemesis injects the planned faults. Invariants are checked at every step.
 
-The liveness phase heals either all nodes or only a random majority, leaving the rest crashed, paused or partitioned.
-Within `WorldConfig.recovery_timeout_s`, each healed member must apply every slot that a quorum has accepted, complete a
-new write and resolve all earlier requests. Every join, replacement and removal that has begun must finish without an
-operator. Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
+The liveness phase *heals* nodes, which means that it ends their faults. It heals either all nodes or only a random
+majority, leaving the rest crashed, paused or partitioned. Within `WorldConfig.recovery_timeout_s`, each healed member
+must apply every slot that a quorum has accepted, complete a new write and resolve all earlier requests. Every join,
+replacement and removal that has begun must finish without an operator. Some runs then wait for the clients' leases to
+expire. Finally the client histories are checked.
 """
 
 from collections.abc import Callable, Iterator
@@ -69,7 +70,7 @@ class Simulation:
         self.trace = self.world.trace
         self.nemesis = Nemesis(self.world, self.config.plan)
         self.healed_nodes: tuple[MachineId, ...] = ()
-        """Empty during the safety phase."""
+        """The nodes that must recover in the liveness phase. This is empty during the safety phase."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
         self._probe_clients: dict[MachineId, Client] = {}
@@ -84,7 +85,9 @@ class Simulation:
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
         self._healed_at = 0.0
+        # Later than `_healed_at` if a disk was still busy at that time.
         self._faults_end_at = 0.0
+        # The time that the cluster took to recover, or None until it has recovered.
         self._recovery_s: float | None = None
         self._steps = self._run_phases()
 
@@ -113,7 +116,7 @@ class Simulation:
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
 
-        # Watchers keep reconnecting to test that watches resume. A few times suffice while the leases expire.
+        # Watchers keep reconnecting to test that watches resume. A few reconnects suffice while the leases expire.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -121,6 +124,7 @@ class Simulation:
         world.cancel_tasks()
 
     def _require_eventually(self, condition: Callable[[], bool]) -> Iterator[bool]:
+        """Run until `condition` holds, yielding after each step. Fail if a deadline passes first."""
         while not condition():
             with self.world.errors_as_invariant_violations():
                 self._check_deadlines()
@@ -137,9 +141,10 @@ class Simulation:
     def _check_deadlines(self) -> None:
         """Check the deadlines for recovery and lease expiry.
 
-        The cluster must recover within the recovery timeout after healing. A run that then waits for leases to expire
-        must satisfy `_has_recovered` again, within the same timeout after the deadline for that expiry. An election
-        postpones that deadline. `LeaseChecker` checks by how much.
+        The cluster must recover within the recovery timeout after healing. Some runs then wait for the leases to
+        expire. The deadline for the expiry counts from the recovery or from the latest election, whichever is later.
+        (`LeaseChecker` checks how much an election may delay an expiry.) After that deadline, the cluster has another
+        recovery timeout in which to satisfy `_has_recovered` again.
         """
         config = self.config.world
         next_event_at = self.world.scheduler.next_at
@@ -229,6 +234,7 @@ class Simulation:
         self.world.add_watcher(name, key=key, range_end=range_end, nodes=nodes).connect()
 
     def _heal(self) -> None:
+        """Begin the liveness phase: stop the workloads and the faults, and start a write on each healed node."""
         self._healed_at = self.world.scheduler.now
         self.trace.emit(PhaseBegan(self._healed_at, "liveness"))
         for client in self._workers:
@@ -260,6 +266,7 @@ class Simulation:
         return tuple(sorted(self._rng.sample(candidates, size)))
 
     def _isolate_minority(self, minority: tuple[MachineId, ...]) -> None:
+        """Cut the unhealed nodes off from the healed nodes, in one or both directions, and crash or pause some."""
         for machine_id in minority:
             machine = self.world.machines[machine_id]
             mode = self._rng.choice(("down", "paused", "send only", "receive only", "isolated"))

@@ -3,8 +3,8 @@
 The mutation tests save seeds that expose deliberately planted bugs. Changing the order of the draws, or a label passed
 to `seeded_rng`, changes what those seeds do.
 
-In some runs clocks never jump, and drift only as far as client leases allow for. These runs check lifetimes of leases
-in true time.
+Some runs have *bounded drift*: clocks never jump, and their rates differ by no more than client leases tolerate. These
+runs check the lifetime of each lease against the simulator's true time, rather than against the nodes' clocks.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,6 +26,7 @@ from kvstore.sim.faults import (
 from kvstore.sim.world import WorldConfig
 from kvstore.state.limits import StateLimits
 
+# The probability that a run has each optional feature or group of faults.
 _BOUNDED_DRIFT_CHANCE: Final = 0.25
 _LOG_TRUNCATION_CHANCE: Final = 0.5
 _HOST_MONITOR_CHANCE: Final = 0.3
@@ -95,7 +96,7 @@ class SimulationConfig:
 
         size = rng.choice(list(nodes))
         world = _draw_world(rng, size, changes_members=changes_members, membership_profile=membership_profile)
-        # Bounded drift rules out clock jumps, which must not be the only kind of fault then.
+        # Bounded drift rules out clock jumps. If they are the only common fault allowed, the drift must stay unbounded.
         world = _draw_features(seed, world, may_bound_drift=allowed.common != (FaultKind.CLOCK_JUMP,))
         if world.clock_drift:
             allowed = allowed._replace(common=tuple(k for k in allowed.common if k is not FaultKind.CLOCK_JUMP))
@@ -132,7 +133,7 @@ class SimulationConfig:
 
 
 class _AllowedFaults(NamedTuple):
-    """The kinds of faults that a run may have. Every run draws `common` faults, and only some the other kinds."""
+    """The kinds of faults that a run may have. Every run draws `common` faults, but only some runs draw the rest."""
 
     common: tuple[FaultKind, ...]
     membership: tuple[FaultKind, ...]
@@ -155,6 +156,7 @@ class _AllowedFaults(NamedTuple):
 def _add_rare_faults(
     seed: int, config: SimulationConfig, allowed: _AllowedFaults, *, changes_members: bool, membership_profile: bool
 ) -> SimulationConfig:
+    """Return `config` with any membership changes, log corruptions and impairments appended to its plan."""
     rng = seeded_rng(seed, "changes")
     draw = partial(
         draw_fixed_count,
@@ -197,6 +199,7 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
 
 
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
+    """Draw the cluster's timing and limits. The limits are often tiny, so that a short run reaches them."""
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
     reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(

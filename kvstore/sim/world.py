@@ -57,7 +57,8 @@ class WorldConfig:
         leader_priorities: The priorities of machines 1, 2 and so on. Further machines repeat them.
         clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
             special: clocks are normally exact, but an injected fault may change them by any amount.
-        wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. If empty, nodes have none.
+        wall_clock_errors_s: How far ahead each node's wall clock is, in the order of the machines. Further machines
+            repeat the values. If this is empty, the nodes have no wall clocks.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         compaction_retention_s: MVCC compaction retention; None keeps all history.
         quota_bytes: A quota for the state database, near which history is compacted early; None for no quota.
@@ -98,7 +99,8 @@ class WorldConfig:
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
         """Return the longest true time from the last renewal or election until a client lease is deleted.
 
-        This assumes the slowest clock, and allows a lost tick and one election timeout to replicate the deletion.
+        This assumes the slowest clock. It allows for one lost tick of the lease clock, and for one election timeout in
+        which to replicate the deletion.
         """
         return (lifetime_ms(ttl_s) + TICK_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
 
@@ -335,7 +337,12 @@ class World:
         return watcher
 
     def _read_clocks(self) -> ClockReadings:
-        """Bound the nodes' clocks. If their drift is bounded, leases must last their TTL in true time."""
+        """Return the time on two imaginary clocks, against which `LeaseChecker` measures the lifetimes of leases.
+
+        Normally the slow clock loses all the time that any node's clock has lost, and the fast clock gains all the time
+        that any has gained. If drift is bounded, leases must last their TTL in true time, so the fast clock shows true
+        time.
+        """
         now = self.scheduler.now
         clocks = [machine.clock for machine in self.machines.values()]
         if self.config.clock_drift:
@@ -360,7 +367,7 @@ class World:
         }
 
     def unfinished_membership_changes(self) -> list[str]:
-        """Describe what remains until all joins, replacements and removals are complete."""
+        """Describe each unfinished step of the joins, replacements and removals. The list is empty if all are done."""
         newest = self.consensus_checker.newest_configuration
         members = self.members()
         remaining = []
@@ -446,6 +453,7 @@ class World:
 
 
 def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
+    """Translate the cluster's settings into the production configuration of one machine's node."""
     placeholder_id = AcceptorId(1)  # Replaced at start-up.
     errors_s = config.wall_clock_errors_s
     wall_clock_start_s = None

@@ -4,7 +4,8 @@ The checker observes durable writes and the messages that nodes send and receive
 internal state, it computes which values are chosen. It validates each message, decision and read index against the
 chosen values.
 
-A long promise is sent in several *pages*.
+The simulated processes and disks call the `on_*` methods of `ConsensusChecker`. Strings such as "Agreement" name the
+invariants in `invariants.INVARIANTS`. A long promise is sent in several messages, called *pages*.
 """
 
 from collections.abc import Collection, Iterable
@@ -37,6 +38,7 @@ from kvstore.sim.events import AnyMessage
 class _PromisePages:
     """The pages of one acceptor's promise that its candidate has received."""
 
+    # The first slot of the page that is expected next, or None once the promise is complete.
     next_page_start: Slot | None
     accepted: dict[Slot, AcceptedEntry] = field(default_factory=dict)
     start_slot: Slot = Slot(0)
@@ -63,11 +65,15 @@ def _describe(value: Value | None) -> str:
 
 
 class _HeartbeatRound(NamedTuple):
+    """Identifies one broadcast of heartbeats by a leader. A later round compares greater."""
+
     ballot: Ballot
     heartbeat_number: int
 
 
 class _PendingRead(NamedTuple):
+    """A linearizable read for which the leader has not yet returned a read index."""
+
     arrival_round: _HeartbeatRound  # the leader's newest heartbeat round when the read arrived
     required: Slot  # the highest `decided_end` of any node when the read arrived
     voucher: AcceptorId | None  # the follower whose ReadIndex counts as its confirmation of the leader
@@ -75,11 +81,12 @@ class _PendingRead(NamedTuple):
 
 @dataclass(slots=True)
 class _Node:
-    """The model of one node. The fields before `recovered_ballot` are on its disk."""
+    """The checker's model of one node. The fields from `promised` to `copied_from_peers` mirror the node's disk."""
 
     id: AcceptorId
     promised: Ballot = ZERO_BALLOT
     votes: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
+    # The latest durable record of each slot.
     records: dict[Slot, AcceptRecord | LearnRecord] = field(default_factory=dict)
     copied_from_peers: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     recovered_ballot: Ballot = ZERO_BALLOT
@@ -125,6 +132,7 @@ class ConsensusChecker:
         """If False, a wrong proposal is reported only once it has made a second value chosen."""
 
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
+        # The ballots in which a value was proposed, by slot.
         self._ballots_of: dict[Slot, list[Ballot]] = {}
         self._accepted_by: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
         self._promises: dict[Ballot, dict[AcceptorId, _PromisePages]] = {}
@@ -201,6 +209,7 @@ class ConsensusChecker:
                     self._check_overwrite(node, slot, value)
 
     def _check_overwrite(self, node: _Node, slot: Slot, value: Value) -> None:
+        """Check that a log record does not change the value of a slot that the node has decided."""
         decided = self.decided.get(slot, value)
         if slot < node.decided_end and decided != value:
             self._fail(
@@ -235,7 +244,10 @@ class ConsensusChecker:
         self.decided_end = max(self.decided_end, node.decided_end)
 
     def on_divergence_reported(self, acceptor_id: AcceptorId, peer: AcceptorId, slot: int) -> None:
-        """Fail: if no other check has found two values in a slot, the report is a false alarm."""
+        """Fail, because two nodes claim that their histories differ.
+
+        A real difference would have failed another check earlier, so the claim is a false alarm.
+        """
         self._fail("Agreement", f"nodes {acceptor_id} and {peer} report different timelines at slot {slot}")
 
     def on_snapshot_installed(self, acceptor_id: AcceptorId, end: Slot) -> None:
@@ -248,7 +260,11 @@ class ConsensusChecker:
     def on_read_index_requested(
         self, acceptor_id: AcceptorId, read_id: ReadId, asker: AcceptorId | None = None
     ) -> None:
-        """Record a linearizable read that arrives at the leader, or that arrived at `asker` before its ReadIndex."""
+        """Record that the leader `acceptor_id` has been asked for a read index.
+
+        The index must cover every slot that any node has decided by now. If the follower `asker` made the request, the
+        index need only cover the slots that were decided when the follower sent its ReadIndex message.
+        """
         node = self._nodes[acceptor_id]
         required = self.decided_end
         voucher = None
@@ -346,6 +362,7 @@ class ConsensusChecker:
                         )
 
     def _check_ballot(self, node: _Node, ballot: Ballot) -> None:
+        """Check that a proposer's ballot is its own, was not used before its last restart, and is durable."""
         self._checks["Unique ballots"] += 1
         if ballot.acceptor_id != node.id:
             self._fail("Unique ballots", f"{node} uses another node's ballot {ballot}")
@@ -361,6 +378,7 @@ class ConsensusChecker:
             self._fail("Agreement", f"{node} claims decided_end {decided_end}; chosen_end is {self.chosen_end}")
 
     def _check_promise(self, node: _Node, promise: Promise) -> None:
+        """Check that a promise, and every vote that it reports, is durable on the sender."""
         self._checks["Persist before send"] += 1
         if node.promised < promise.ballot:
             self._fail("Persist before send", f"{node} promises {promise.ballot}; durable promise is {node.promised}")
@@ -376,6 +394,7 @@ class ConsensusChecker:
         self._check_decided_end(node, promise.decided_end)
 
     def _check_accept(self, node: _Node, accept: Accept) -> None:
+        """Check and record a proposal. A repeated Accept must carry the same value as the first."""
         slot = accept.slot
         ballot = accept.ballot
         value = accept.value
@@ -408,11 +427,15 @@ class ConsensusChecker:
         slot = accept.slot
         ballot = accept.ballot
         value = accept.value
-        own = node.records.get(slot)
-        if isinstance(own, LearnRecord):
+        own_record = node.records.get(slot)
+        if isinstance(own_record, LearnRecord):
             return  # The slot is already decided. If another value was decided, no quorum can accept this ballot.
 
-        highest = AcceptedEntry(slot, own.ballot, own.value) if own is not None and own.ballot < ballot else None
+        highest = (
+            AcceptedEntry(slot, own_record.ballot, own_record.value)
+            if own_record is not None and own_record.ballot < ballot
+            else None
+        )
         start_slot = Slot(0)
         promised_by = self._promised_by.get(ballot, [])
         for count in range(len(promised_by) + 1):
@@ -463,6 +486,7 @@ class ConsensusChecker:
         return have_voted | (may_vote - self.acceptor_log_checker.acceptors_with_lost_log)
 
     def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
+        """Count a durable vote, and record its value as chosen if the vote completes a quorum."""
         slot = vote.slot
         ballot = vote.ballot
         value = vote.value
@@ -487,6 +511,7 @@ class ConsensusChecker:
         self._advance_chosen_end()
 
     def _advance_chosen_end(self) -> None:
+        """Move `chosen_end` past the consecutive chosen slots, and record the configurations chosen in them."""
         while self.chosen_end in self.chosen:
             chosen = self.chosen[self.chosen_end]
             # A configuration whose epoch is outdated acts as a no-op.

@@ -1,4 +1,8 @@
-"""The invariants that the simulator checks, by name, and the errors that report a violation."""
+"""The invariants that the simulator checks, by name, and the errors that report a violation.
+
+All checkers of a run share one `InvariantTracker`. A checker increments `checks[name]` whenever it checks an invariant,
+and calls `fail(name, detail)` if the invariant does not hold.
+"""
 
 from collections.abc import Iterable
 from typing import Final, NoReturn

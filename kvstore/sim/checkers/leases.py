@@ -1,4 +1,11 @@
-"""Checks of client leases and of the lock built on them."""
+"""Checks of client leases and of the lock built on them.
+
+`LeaseChecker` is told about lease requests by the simulated nodes, and about applied entries by `StateChecker`. Because
+the nodes' clocks may drift, it gives the cluster the benefit of the doubt: a lease ends too early only if it does so on
+the fastest clock, and too late only if it does so on the slowest clock (see `ClockReadings`).
+
+`LockChecker` is told by the lock workload when a client acquires, renews and releases the lock.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,6 +22,7 @@ from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
 from kvstore.state.results import CommandResult, LeasesExpired
 
 _ROUNDING_S: Final = 1e-6
+# How long a lease may outlive its TTL, and how much each election adds to that allowance.
 _LATE_MAX_S: Final = 2.0
 _LATE_PER_ELECTION_MAX_S: Final = 1.0
 _BATCH_GAP_MAX_S: Final = 0.5  # a longer gap between two batches includes time without a quorum
@@ -33,7 +41,8 @@ class _Lease:
 
     Attributes:
         started_at: `LeaseChecker._served_s` when the grant or the latest renewal was applied.
-        renewals: The arrival time of each successful grant or renewal, on the fastest clock, like `expired_at`.
+        renewals: The arrival time of each successful grant or renewal, on the fastest clock.
+        expired_at: When the expiry was first applied, on the fastest clock, or None while the lease is active.
     """
 
     ttl_s: int
@@ -46,8 +55,11 @@ class LeaseChecker:
     """Checks that a lease ends neither early nor late.
 
     A lease must last for its TTL from the arrival of each successful grant or renewal until any replica applies the
-    expiry. Without renewals it must end within 2 s more, plus 1 s per election and the time without a quorum. A leader
-    that proposes nothing at all looks like the lack of a quorum here, and fails the liveness phase instead.
+    expiry. A lease that is not renewed must end at most 2 s after its TTL. Each election adds 1 s to that allowance,
+    and time without a quorum does not count.
+
+    This checker cannot tell a leader that proposes nothing from the lack of a quorum. The liveness phase of the
+    simulation detects such a leader.
     """
 
     def __init__(self, tracker: InvariantTracker, read_clocks: Callable[[], ClockReadings]) -> None:
@@ -60,7 +72,7 @@ class LeaseChecker:
         self._requests: dict[object, tuple[int, float, _Lease | None]] = {}
         """By call id: the lease id, the arrival time, and the lease if it was active then."""
         self._served_s = 0.0
-        """The time with a quorum on the slowest clock, less the allowance for elections."""
+        """The seconds on the slowest clock for which the cluster has had a quorum, less the allowance for elections."""
         self._last_batch_at = 0.0
         self._last_ballot = (0, 0)
         self._proposed_at: dict[Value | None, float] = {}
@@ -137,6 +149,7 @@ class LeaseChecker:
             self._tracker.fail("Lease lifetime", f"active lease {lease_id} was reported as not found")
 
     def _check(self, lease_id: int, lease: _Lease, requested_at: float) -> None:
+        """Check that a lease, if it has expired, lasted for its TTL after a request that arrived at `requested_at`."""
         self._tracker.checks["Lease lifetime"] += 1
         if lease.expired_at is None:
             return
@@ -163,10 +176,11 @@ class LockChecker:
     def __init__(self, tracker: InvariantTracker, *, bounded_drift: bool) -> None:
         self._tracker = tracker
         self._bounded_drift = bounded_drift
+        # For each client that believes it holds the lock: the earliest time at which its lease can expire.
         self._held_until: dict[str, float] = {}
         self._newest_token = 0
         self._acquisitions: dict[int, list[_Acquisition]] = {}
-        """Keyed by the revision of the response."""
+        """The acquisitions that `check` has yet to verify, keyed by the revision of the response."""
 
     def on_acquire(self, holder: str, response: LockResponse, *, now: float, until: float) -> None:
         """Check an acquisition. `until` is the earliest time at which the holder's lease can expire."""
@@ -210,6 +224,7 @@ class LockChecker:
             self._tracker.fail("Mutual exclusion", f"lock keys outlived their leases: {waiters}")
 
     def _check(self, now: float) -> None:
+        """Check that at most one client believes that it holds the lock at `now`."""
         self._tracker.checks["Mutual exclusion"] += 1
         holders = [holder for holder, until in self._held_until.items() if until > now]
         if len(holders) > 1:

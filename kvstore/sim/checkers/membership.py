@@ -1,6 +1,7 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
-A chosen configuration takes effect at a later slot, `from_slot`.
+A chosen configuration takes effect at a later slot, `from_slot`. It is *durably in effect* once a majority of its
+voters have applied all earlier slots and synced their databases, so that a power loss cannot undo the change.
 
 The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
 (`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
@@ -30,7 +31,9 @@ class AcceptorLogChecker:
     def __init__(self, tracker: InvariantTracker) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
+        # The machine and the log generation with which each acceptor first ran.
         self._logs: dict[AcceptorId, tuple[MachineId, int]] = {}
+        # The acceptors that were removed or replaced, whose ids must never be used again.
         self._retired: set[AcceptorId] = set()
         self.acceptors_with_lost_log: set[AcceptorId] = set()
 
@@ -50,7 +53,7 @@ class AcceptorLogChecker:
             self._fail("Stable identity", f"acceptor {acceptor_id} starts with a new log on machine {machine_id}")
 
     def on_log_reset(self, acceptor_id: AcceptorId | None) -> None:
-        """Check that a discarded log was corrupt. Discarding an intact one loses votes that had to stay durable."""
+        """Check that a discarded log was corrupt. Discarding an intact log loses votes that had to stay durable."""
         self._checks["Persist before send"] += 1
         if acceptor_id not in self.acceptors_with_lost_log:
             self._fail("Persist before send", f"node {acceptor_id} reset an intact log")
@@ -91,10 +94,11 @@ class ReconfigurationChecker:
         self._fail = tracker.fail
         self._checks = tracker.checks
         self._configurations = configurations
-        self._checked = 1  # The initial configuration is not a change.
+        # The number of configurations checked so far. The initial configuration is not a change, and needs no check.
+        self._checked = 1
         self._durable_ends: dict[AcceptorId, int] = {}
         """By acceptor: the first slot whose effects a power loss could remove from its database."""
-        self._refused: set[str] = set()  # change ids
+        self._refused: set[str] = set()  # the ids of the change requests that were refused
         self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
     def is_durably_in_effect(self, configuration: ClusterConfiguration) -> bool:
@@ -123,6 +127,7 @@ class ReconfigurationChecker:
         return self._durable_ends.get(acceptor_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
 
     def _check_transition(self, previous: ClusterConfiguration, chosen: ClusterConfiguration) -> None:
+        """Check that `chosen` may follow `previous`, and count the change in `completed`."""
         self._checks["Reconfiguration"] += 1
         name = f"configuration {chosen.epoch}"
         if chosen.epoch != previous.epoch + 1 or not self.is_durably_in_effect(previous):
@@ -152,6 +157,7 @@ class ReconfigurationChecker:
             self.completed["joins"] += 1
 
     def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: ClusterConfiguration) -> None:
+        """Check that a change is complete and durably in effect when a node acknowledges it."""
         self._checks["Reconfiguration"] += 1
         # A node that the change removes may answer early, because it is about to exit and has already stopped voting.
         if acceptor_id not in configuration.members:

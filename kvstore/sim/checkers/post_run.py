@@ -1,6 +1,7 @@
 """End-of-run checks of everything that clients observed against the decided log.
 
-The log is replayed on the reference model, which shares no code with the store.
+`World.check_histories` runs these checks. They replay the log on the reference model (`linearizability.model`), a plain
+dictionary with revisions that shares no code with the store.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,7 +25,7 @@ from kvstore.state.results import LeasesExpired, Rejection
 
 @dataclass(frozen=True, slots=True)
 class SerializableRead:
-    """A completed local read. It may be stale, but must be correct for its revision."""
+    """A completed serializable read. It may be stale, but must be correct for its revision."""
 
     node: MachineId
     action: Range
@@ -97,10 +98,12 @@ class PostRunChecker:
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         """Convert a decided value and its results to model commands.
 
-        A node's own session, which it uses for the writes of clients that have none, does not appear in client
-        histories. The first occurrence of a write in such a session therefore becomes a command without a session, and
-        duplicates become `NoKeyChange`, which the model skips. Lease grants, expiries, revocations and the lock
-        service's writes are marked as having no matching client operation.
+        A node uses a session of its own for the writes of clients that have no session. The clients' histories do not
+        mention that session. The first occurrence of such a write therefore becomes a command without a session. Any
+        duplicate becomes `NoKeyChange`, which the model skips.
+
+        The histories also omit lease grants, expiries, revocations and the lock service's writes. These commands get
+        `from_client=False`, so that the linearizability checker expects no matching operation.
 
         Returns:
             The commands in apply order. A no-op or a configuration gives one `NoKeyChange` command.
@@ -132,13 +135,13 @@ class PostRunChecker:
         """Yield the model, initially and after each command, with the changed keys and their previous entries."""
         model = Model()
         yield model, ()
-        applied: set[tuple[int, int]] = set()
+        applied_write_ids: set[tuple[int, int]] = set()
         for _, commands in self._log:
             for command in commands:
                 # Retries of a write share this pair and take effect once. Session 0 means no deduplication.
                 write_id = (command.session, command.sequence)
-                is_retry = command.session and write_id in applied
+                is_retry = command.session and write_id in applied_write_ids
                 if command.rejected or is_retry or isinstance(command.action, NoKeyChange):
                     continue
-                applied.add(write_id)
+                applied_write_ids.add(write_id)
                 yield model, model.apply(command.action).changes

@@ -1,4 +1,10 @@
-"""A reference model of write deduplication, with which the simulator checks that each write is applied exactly once."""
+"""A reference model of write deduplication, with which the simulator checks that each write is applied exactly once.
+
+A client numbers the writes of its session, and a write's number is called its *sequence*. The store caches the response
+to each write, so that it can answer a retry without applying the write again. The cache is limited, so old responses
+are evicted. `StateChecker` passes each decided request to `SessionModel`, which predicts whether the store must
+complete the request or reject it.
+"""
 
 import enum
 from dataclasses import dataclass, field
@@ -11,6 +17,8 @@ from kvstore.state.results import CommandResult, Rejection, RetrySessionOpened, 
 
 
 class _Outcome(enum.Enum):
+    """How the store answers a write in a session. The values are used in error messages."""
+
     COMPLETED = "completed"
     EVICTED = "rejected because its response was evicted"
     EXPIRED = "rejected because its session expired"
@@ -64,12 +72,13 @@ class SessionModel:
         return state is not None and sequence > state.evicted_for_size_through
 
     def _open(self, slot: int, request: OpenRetrySession, result: CommandResult) -> str | None:
+        """Open a session, evicting another if the limit is reached. Return an error message or None, like `apply`."""
         if request.replaces in self._sessions and self._sessions[request.replaces].is_transient:
             del self._sessions[request.replaces]
-        of_kind = [id_ for id_, session in self._sessions.items() if session.is_transient == request.is_transient]
+        same_kind_ids = [id_ for id_, session in self._sessions.items() if session.is_transient == request.is_transient]
         sessions_max = self._limits.transient_sessions_max if request.is_transient else self._limits.sessions_max
-        if len(of_kind) >= sessions_max:
-            least_recently_used = min(of_kind, key=lambda id_: (self._sessions[id_].last_used_slot, id_))
+        if len(same_kind_ids) >= sessions_max:
+            least_recently_used = min(same_kind_ids, key=lambda id_: (self._sessions[id_].last_used_slot, id_))
             del self._sessions[least_recently_used]
 
         if not isinstance(result, RetrySessionOpened) or result.session <= self._newest_id:
@@ -79,9 +88,10 @@ class SessionModel:
         return None
 
     def _expire(self, unused_since: int, result: CommandResult) -> str | None:
-        before = len(self._sessions)
+        """Drop the sessions last used before the slot `unused_since`. Return an error message or None, like `apply`."""
+        count_before = len(self._sessions)
         self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_used_slot >= unused_since}
-        dropped = before - len(self._sessions)
+        dropped = count_before - len(self._sessions)
         if result == RetrySessionsExpired(dropped):
             return None
         return f"{dropped} sessions were unused since slot {unused_since}"
@@ -93,6 +103,7 @@ class SessionModel:
         return f"request {entry.session, entry.sequence} must be {expected.value}: {self._sessions.get(entry.session)}"
 
     def _expected_outcome(self, slot: int, entry: Entry, result: CommandResult) -> _Outcome:
+        """Record a write in its session, and return the outcome that the store must give it."""
         session = self._sessions.get(entry.session)
         if session is None:
             return _Outcome.EXPIRED
@@ -112,7 +123,7 @@ class SessionModel:
         return _Outcome.COMPLETED
 
     def _evict_by_size(self, session: _Session) -> None:
-        """Evict nonempty responses, lowest sequence first, but never the newest."""
+        """Evict nonempty responses, oldest first, until the session is within its size limit. Keep the newest."""
         for sequence in sorted(session.sizes):
             total_bytes = sum(size for s, size in session.sizes.items() if s > session.evicted_through)
             if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest_sequence:

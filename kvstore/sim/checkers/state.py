@@ -30,9 +30,12 @@ _WriteId = tuple[int, int]  # (session, sequence)
 
 @dataclass(slots=True)
 class _Node:
+    """The checker's model of one machine's state machine."""
+
     applied_end: int = 0
     committed: dict[int, bytes] = field(default_factory=dict)
     """The hash of every state that this node committed, by `applied_end`."""
+    # The `applied_end` of the latest commit, which a restart must find unless the power was lost.
     sqlite_committed_end: int = 0
     reads: dict[object, tuple[Slot, int]] = field(default_factory=dict)
     """For each pending read: the `decided_end` at its arrival, and how many confirmations had started by then."""
@@ -61,13 +64,16 @@ class StateChecker:
         self._nodes = {machine_id: _Node() for machine_id in nodes}
         self._hashes: dict[int, tuple[bytes, MachineId]] = {}
         """The state hash at each `applied_end`, and the first node that reported it."""
+        # The first response to each write, and the slot that produced it.
         self._responses: dict[_WriteId, tuple[Slot, _EncodedResponse]] = {}
         self._cancelled: dict[_WriteId, MachineId] = {}
         """Requests that a node reported as never proposed."""
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
+        # Leadership confirmations are numbered from 1 across the cluster, in the order in which they start.
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
+        # All sessions that were opened, and the subset of them that clients asked for.
         self._opened_sessions: set[int] = set()
         self._client_sessions: set[int] = set()
         self._first_positions: dict[_WriteId, tuple[Slot, int]] = {}
@@ -162,6 +168,10 @@ class StateChecker:
             self._check_responses(machine_id, slot, batch, results)
 
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
+        """Check a slot's results against the first replica that applied it.
+
+        For that first replica, check the results against the models of leases and sessions instead.
+        """
         responses: list[CommandResult] = []
         for entry, entry_result in zip(batch.entries, results, strict=False):
             responses += split_result(entry_result, count_requests(entry))
@@ -211,6 +221,7 @@ class StateChecker:
         return self._first_positions.get((entry.session, entry.sequence)) != (slot, index)
 
     def _check_same_response(self, slot: Slot, entry: Entry, result: CommandResult, response: _EncodedResponse) -> None:
+        """Check that a retry gets the response of the first attempt, unless that response or the session is gone."""
         self._checks["Exactly once"] += 1
         if isinstance(result, Rejection) and (result.session_expired or result.outcome_unknown):
             return
@@ -223,7 +234,7 @@ class StateChecker:
             )
 
     def compare_state_hash(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
-        """After an iteration of a node's main loop, compare its state hash with other replicas' at the same slot."""
+        """Check that a node's state hash equals the hash that other replicas had after applying the same slots."""
         self._checks["Determinism"] += 1
         expected, other = self._hashes.setdefault(applied_end, (state_hash, machine_id))
         if expected != state_hash:

@@ -45,6 +45,7 @@ class _Job:
     membership_profile: bool
 
     def draw_config(self) -> SimulationConfig:
+        """Draw the configuration from the seed, and keep only the selected faults in its plan."""
         config = SimulationConfig.from_seed(
             self.seed, nodes=self.nodes, kinds=self.faults, membership_profile=self.membership_profile
         )
@@ -53,6 +54,7 @@ class _Job:
         return replace(config, plan=tuple(fault for fault in config.plan if fault.id in self.fault_ids))
 
     def format_command(self) -> str:
+        """Return the command line that repeats this simulation."""
         nodes = ",".join(map(str, self.nodes))
         faults = common.format_faults(self.faults)
         plan = ""
@@ -100,6 +102,7 @@ class _Coverage:
 def _parse_numbers(
     _context: click.Context, _parameter: click.Parameter, text: str | None, *, maximum: int
 ) -> tuple[int, ...] | None:
+    """Parse an option's comma-separated integers, each from 1 to `maximum`. Return None if the option is absent."""
     if text is None:
         return None
     parts = text.split(",") if text else []
@@ -175,8 +178,8 @@ def check(
         raise click.BadParameter("give at least one cluster size", param_hint="--nodes")
 
     started_at = time.monotonic()
-    first = _Job(first_seed, nodes, faults, plan, membership_profile=profile == "membership")
-    reports, failure, cpu_s = _run_seeds(first, seeds, processes=min(jobs, seeds))
+    first_job = _Job(first_seed, nodes, faults, plan, membership_profile=profile == "membership")
+    reports, failure, cpu_s = _run_seeds(first_job, seeds, processes=min(jobs, seeds))
     coverage = _summarize(reports, faults)
     gaps = _find_coverage_gaps(coverage, fired_min) if fired_min and not failure else []
     ok = not failure and not gaps
@@ -299,6 +302,7 @@ def _summarize(reports: list[Report], faults: tuple[FaultKind, ...]) -> _Coverag
 
 
 def _find_coverage_gaps(coverage: _Coverage, fired_min: int) -> list[str]:
+    """Describe each fault that fired fewer than `fired_min` times, and each invariant that was never checked."""
     rare_faults = {name: count for name, count in coverage.faults.items() if count < fired_min}
     gaps = [f"{name} fired {count} times; expected at least {fired_min}" for name, count in rare_faults.items()]
     unchecked = [name for name, count in coverage.checks.items() if not count and name != _UNCOUNTED_INVARIANT]

@@ -1,4 +1,9 @@
-"""A simulated cluster that records its messages, and the steps from which `kv-sim` scenarios are scripted."""
+"""A simulated cluster that records its messages, and the steps from which `kv-sim` scenarios are scripted.
+
+The scripts in `scenarios` and the checks in `connectivity` drive a `ScriptedCluster`. A script typically begins with a
+*setup*, such as `start_with_leader`, that is left out of the trace. It then calls `start_trace`, and alternates between
+acting (`put`, `partition`, `campaign`) and letting simulated time pass (the `wait_*` methods).
+"""
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -55,7 +60,7 @@ class ScriptedCluster:
     def start_with_leader(self, leader: int) -> None:
         """Start the initial members and elect `leader`. Tracing is off until `start_trace`.
 
-        Each node also opens its deduplication session, which keeps retried writes from being applied twice. Opening one
+        Each node also opens its own session, which keeps retried writes from being applied twice. Opening a session
         takes a log entry, which would clutter the trace if it came later.
         """
         self._start_and_connect()
@@ -176,6 +181,7 @@ class ScriptedCluster:
         return self.world.add_client(name)
 
     def _propose_if_free(self, slot: Slot, value: str) -> None:
+        """Give the leader a moment to propose in `slot`. If it does not, make it propose a put of `value`."""
         world = self.world
         checker = world.consensus_checker
         leader = world.leader()
@@ -220,7 +226,7 @@ class ScriptedCluster:
         return all_follow_leader and self.world.caught_up(machine.id for machine in running)
 
     def _open_session(self, node: MachineId) -> None:
-        """Submit and cancel a write, because a node opens its deduplication session before its first write."""
+        """Make `node` open its own session. A node does so before its first write, so submit a write and cancel it."""
         machine = self.world.machines[node]
         slot = self.world.consensus_checker.decided_end
         writes: list[Write] = []

@@ -17,6 +17,7 @@ from kvstore.system.options import ListOption
 
 EXIT_FAILURE: Final = 1
 NODES_MAX: Final = 9
+# The name of each kind of fault on the command line.
 FAULT_NAMES: Final = {kind: kind.value.replace(" ", "-") for kind in FaultKind}
 _QUEUED_JOBS_PER_PROCESS: Final = 8
 

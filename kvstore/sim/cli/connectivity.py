@@ -99,7 +99,7 @@ def generate_graphs() -> Iterator[Graph]:
 
 
 def drop_isomorphic(graphs: Iterable[Graph]) -> list[Graph]:
-    """Keep one graph from each class whose members differ only in the numbering of the followers."""
+    """Drop each graph that differs from an earlier graph only in the numbering of the followers."""
     classes: dict[object, Graph] = {}
     for graph in graphs:
         follower_orders = itertools.permutations(range(2, graph.nodes + 1))
@@ -129,7 +129,7 @@ class GraphResult:
 
 
 def check_graph(graph: Graph, seed: int) -> GraphResult:
-    """Partition a cluster according to `graph` and check that writes succeed exactly if a node is quorum-connected."""
+    """Partition a cluster as in `graph`. Check that writes succeed if and only if some node is quorum-connected."""
     config = WorldConfig(nodes=graph.nodes, election_timeout_s=0.5)
     cluster = ScriptedCluster(seed, config)
     world = cluster.world
@@ -168,6 +168,7 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
 
 
 def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, ...]) -> None:
+    """Make `isolated_nodes` lag, by cutting them off while the other nodes decide three writes."""
     for node in isolated_nodes:
         cluster.world.isolate(node)
     client_name = "before"

@@ -8,7 +8,8 @@ from kvstore.sim.cli.check import check
 from kvstore.sim.cli.connectivity import connectivity
 from kvstore.sim.cli.run import run
 
-# Under injected faults the nodes' warnings are expected. Worker processes import this module too.
+# Silence the nodes' warnings, which are expected under injected faults. This is done on import so that it also applies
+# to the worker processes, which import this module too.
 logging.getLogger("kvstore").addHandler(logging.NullHandler())
 
 

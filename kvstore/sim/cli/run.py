@@ -1,4 +1,7 @@
-"""`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary."""
+"""`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary.
+
+Both kinds of run are *scripts*: functions from the module `scenarios` that drive a `ScriptedCluster`.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -194,6 +197,7 @@ def run(
 
 
 def _reject_options_of_rounds(context: click.Context) -> None:
+    """Raise a usage error if an option that configures rounds of writes was given together with `--scenario`."""
     for name in ("nodes", "rounds", "proposers", "faults"):
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--{name} cannot be combined with --scenario")

@@ -80,6 +80,7 @@ class WriteRounds:
         )
 
     def _run_round(self, cluster: ScriptedCluster, round_number: int, rng: Random) -> None:
+        """Start one put for each proposer, and wait for all of them. If there are several, make them campaign."""
         world = cluster.world
         election_s = world.config.election_timeout_s
         cluster.recording.add_note(f"Round {round_number}")

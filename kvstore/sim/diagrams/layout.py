@@ -1,4 +1,7 @@
-"""Computes the coordinates of a space-time diagram, with one vertical lifeline per participant.
+"""Computes the coordinates of a space-time diagram, which the module `svg` then draws.
+
+Each participant (a node or a client) has a vertical line, its *lifeline*. The input is a `Recording`, whose *points*
+are the things to place: each state change at a node (a *mark*), and the start and end of each message and fault.
 
 Time runs downward on a non-linear scale: busy periods are stretched until no labels overlap, and idle periods are
 compressed. Labels are wrapped to fit the columns between lifelines; their font is monospaced, so their size is known
@@ -22,9 +25,10 @@ _LEFT_PX: Final = 126
 _BOTTOM_PX: Final = 50
 _MARGIN_PX: Final = 13  # between a lifeline and a label
 _GAP_PX: Final = 7  # between labels
+# The time between two points is drawn at `_PX_PER_S`, but takes at most `_IDLE_MAX_PX`.
 _IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
-# For each kind of mark: the node state that it starts, and the states that it ends.
+# For each kind of mark: the node state that it starts ("" for none), and the states that it ends.
 _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.LEADER: ("leader", ("candidate", "leader")),
     MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),
@@ -173,6 +177,7 @@ class Layout:
         return label, y
 
     def _extend_time_scale(self, point: TimelinePoint, y: float) -> None:
+        """Record that the time of `point` is drawn at `y`."""
         if not self._times or self._times[-1] != point.at:
             self._times.append(point.at)
             self._ys.append(y)

@@ -1,4 +1,8 @@
-"""Converts simulator events into the arrows, marks and fault spans that the renderers draw.
+"""Converts simulator events into the items that the modules `text` and `svg` render.
+
+There are three kinds of item: an `Arrow` is a message, a `Mark` is a state change at one node, and a `FaultSpan` is the
+period of a fault. A *line* is a line of the text trace. A mark is shown on the line of the message that caused it, or
+on a line of its own if it has no such cause.
 
 The recording attributes each state change to the message that caused it: a promise to its Prepare, an acceptance to its
 Accept, a decision to the message that completed the quorum or announced the result. Promises and acceptances are
@@ -190,7 +194,9 @@ class Recording:
         self._configuration_at = configuration_at
         # The acceptor id under which each node votes. A node that rejoins after losing its log gets a new id.
         self._acceptors: dict[MachineId, AcceptorId] = {}
+        # The arrows of the messages in flight, by message id.
         self._in_flight: dict[int, Arrow] = {}
+        # The latest messages delivered to each node, among which `_find_cause` searches.
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
         self._tallies: dict[tuple[Slot, Ballot], _Tally] = {}
         self._chosen_values: dict[Slot, Value] = {}
@@ -365,6 +371,7 @@ class Recording:
         self._add_mark(node, MarkKind.PROMISED, f"promises {ballot}", cause)
 
     def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot, value: Value) -> None:
+        """Add the mark for a durable vote, and flag it if it completes the quorum that chooses the value."""
         tally = self._tallies.setdefault((slot, ballot), _Tally())
         tally.voters.add(self._acceptors[node])
         had_quorum = tally.has_quorum
@@ -391,16 +398,17 @@ class Recording:
         self._add_mark(node, kind, text, cause, slot=slot)
 
     def _record_apply(self, node: MachineId, start: Slot, end: Slot) -> None:
-        last = Slot(end - 1)
+        """Add the mark for applying the slots [start, end), caused by the message that revealed the last decision."""
+        last_slot = Slot(end - 1)
 
         def reveals_decision(message: AnyMessage) -> bool:
             match message:
                 case Accepted(_, accepted_start, accepted_end):
-                    return accepted_start <= last < accepted_end
+                    return accepted_start <= last_slot < accepted_end
                 case Accept() | Heartbeat():
                     return message.decided_end >= end
                 case _:
-                    return _carries_decided_value(message, last)
+                    return _carries_decided_value(message, last_slot)
 
         cause = self._find_cause(node, reveals_decision)
         self._add_mark(node, MarkKind.APPLIED, f"applies {format_slots(start, end)}", cause)

@@ -1,7 +1,10 @@
 """Renders a recorded simulation as a space-time diagram in SVG.
 
-Messages are arrows between lifelines, and dropped ones end in a cross. Bars show when a node is leader or candidate,
-and symbols show its state changes.
+`kv-sim run --diagram` calls `render_svg`. Each node and client has a vertical line, its *lifeline*, and time runs
+downward. Messages are arrows between lifelines, and a dropped message ends in a cross. Bars show when a node is leader
+or candidate, and symbols show its state changes.
+
+The module `layout` computes the positions. The `_draw_*` functions here return SVG markup, with sizes in pixels.
 """
 
 from html import escape
@@ -33,6 +36,7 @@ _COLORS: Final = {
     MessageKind.TRANSFER: "#4338ca",  # leadership transfer
     MessageKind.CLIENT: "#111827",
 }
+# The (shape, color) of each kind of mark. The kinds that are not listed get only a label.
 _SYMBOLS: Final = {
     MarkKind.PROMISED: ("square", "#0891b2"),
     MarkKind.ACCEPTED: ("square", "#15803d"),
@@ -141,6 +145,7 @@ def _draw_lifeline(layout: Layout, participant: Participant) -> str:
 
 
 def _draw_annotation(layout: Layout, placement: Placement) -> str:
+    """Draw an item's label. For a state change, also draw its symbol on the node's lifeline."""
     label = _draw_label(placement.label)
     item = placement.point.item
     match item:
@@ -196,6 +201,7 @@ def _wrap_arrow(arrow: Arrow, content: str) -> str:
 
 
 def _draw_idle_heartbeat(layout: Layout, arrow: Arrow) -> str:
+    """Draw a heartbeat that had no effect as a faint arrow without a label, unless it is still in flight."""
     if arrow.ended_at is None:
         return ""
     x1 = layout.x(arrow.sender)
@@ -244,19 +250,20 @@ def _draw_symbol(shape: str, x: float, y: float, color: str) -> str:
 
 
 def _draw_state_span(layout: Layout, span: StateSpan) -> str:
+    """Draw a bar on a lifeline while the node leads or campaigns, or a dashed line while it is down or paused."""
     x = layout.x(span.node)
     y1 = layout.y(span.since)
     y2 = layout.y(span.until)
     description = f"node {span.node} {span.state} {span.ballot}".strip()
-    tip = f"<title>{escape(description)}</title>"
+    tooltip = f"<title>{escape(description)}</title>"
 
     if span.state in {"leader", "candidate"}:
         height = max(2.0, y2 - y1)
         attributes = f'x="{x - 6:.1f}" y="{y1:.1f}" width="12" height="{height:.1f}" rx="3"'
-        return f'<rect class="{span.state}" {attributes}>{tip}</rect>'
+        return f'<rect class="{span.state}" {attributes}>{tooltip}</rect>'
     line = f'x1="{x:.1f}" x2="{x:.1f}" y1="{y1:.1f}" y2="{y2:.1f}"'
     eraser = f'<line class="erase" {line}/>' if span.state == "down" else ""
-    return f'{eraser}<line class="{span.state}" {line}>{tip}</line>'
+    return f'{eraser}<line class="{span.state}" {line}>{tooltip}</line>'
 
 
 def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:

@@ -1,4 +1,8 @@
-"""Renders a recording as a text trace, with one line per message and its effects."""
+"""Renders a recording as a text trace, with one line per message and its effects.
+
+A message's *effects* are the state changes that it caused at its receiver, such as a promise or a vote. `kv-sim run`
+prints a whole run with `TextTrace`. `kv-sim check` prints the history of one slot with `trace_slot`.
+"""
 
 from dataclasses import replace
 from typing import Final
@@ -55,7 +59,11 @@ class TextTrace:
         self._show_idle_heartbeats = show_idle_heartbeats
 
     def flush(self, *, final: bool = False) -> None:
-        """Format the new items. Unless `final` is set, hold back those that may still gain effects."""
+        """Format the items that were recorded since the last call.
+
+        An effect can be recorded up to `CAUSE_WINDOW_S` after its message. More recent items are therefore left for a
+        later call, unless `final` is set.
+        """
         timeline = self._recording.timeline
         first_new = len(self.lines) + self.hidden_heartbeats
         for index in range(first_new, len(timeline)):
@@ -119,6 +127,7 @@ def _format_effects(arrow: Arrow) -> str:
 
 
 def _format_line(at: float, item: Item, route: str, text: str, effect: str = "") -> str:
+    """Lay out one line under `TRACE_COLUMN_HEADINGS`. `route` fills the column "from → to"."""
     padding = " " * (_MESSAGE_WIDTH - len(text))
     if isinstance(item, Arrow):
         text = click.style(text, fg=_COLORS[item.kind])

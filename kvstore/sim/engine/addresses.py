@@ -20,7 +20,7 @@ def machine_of(address: str) -> MachineId:
 
 
 def bootstrapped_cluster(initial_members: Mapping[MachineId, Random], *, reconfig_delay_slots: int) -> ClusterInfo:
-    """Return what the initial members agree on when they form a cluster.
+    """Return the cluster id, storage ids and addresses that the initial members agree on when they form a cluster.
 
     Args:
         initial_members: A random number generator for each initial member, used to draw the storage id that identifies

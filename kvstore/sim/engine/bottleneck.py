@@ -1,4 +1,7 @@
-"""A part of the simulated network with limited bandwidth and a queue, such as a node's uplink."""
+"""A part of the simulated network with limited bandwidth and a queue, such as a node's uplink.
+
+`Network` passes a link's messages through a `Bottleneck` while a fault limits the bandwidth of that link.
+"""
 
 from collections import deque
 from collections.abc import Callable, Hashable
@@ -9,11 +12,13 @@ from typing import Final
 
 from kvstore.sim.engine.scheduler import Scheduler
 
-_SEGMENT_S: Final = 0.01  # messages are cut into segments that take this long
+_SEGMENT_S: Final = 0.01  # messages are cut into segments, each of which takes at most this long to transmit
 
 
 @dataclass(slots=True)
 class _Transfer:
+    """A message that is not yet completely in the queue, with the callbacks that were given to `send`."""
+
     remaining_bytes: float
     on_progress: Callable[[], None]
     on_done: Callable[[], None]
@@ -22,8 +27,8 @@ class _Transfer:
 class Bottleneck:
     """Carries `bytes_per_s`, in order of arrival, from a queue that holds `queue_s` seconds of data.
 
-    When the queue is full, data waits at its sender, and the connections take turns to refill the queue. This is what
-    TCP converges to. Its retransmissions are not simulated.
+    When the queue is full, data waits at its sender, and the connections take turns to refill the queue. TCP
+    connections converge to the same equal shares. TCP's retransmissions are not simulated.
 
     Attributes:
         carried_bytes: The size of all messages so far, including those that still wait.
@@ -33,6 +38,7 @@ class Bottleneck:
         self._scheduler = scheduler
         self._bytes_per_s = bytes_per_s
         self._queue_s = queue_s
+        # The time at which the last segment in the queue will have passed.
         self._empty_at = 0.0
         self._waiting: dict[Hashable, deque[_Transfer]] = {}  # by connection, in the order of their turns
         self.carried_bytes = 0
@@ -40,7 +46,7 @@ class Bottleneck:
     def send(
         self, connection: Hashable, size_bytes: int, *, on_progress: Callable[[], None], on_done: Callable[[], None]
     ) -> None:
-        """Queue a message. `on_done` is called when its last segment has passed, and `on_progress` for the others."""
+        """Queue a message. Call `on_progress` as each segment but the last passes, and `on_done` for the last."""
         self.carried_bytes += size_bytes
         self._waiting.setdefault(connection, deque()).append(_Transfer(size_bytes, on_progress, on_done))
         self._refill()
@@ -50,6 +56,7 @@ class Bottleneck:
         self._bytes_per_s = inf
 
     def _refill(self) -> None:
+        """Move waiting data into the queue until the queue is full, one segment from each connection in turn."""
         now = self._scheduler.now
         while self._waiting and self._empty_at <= now + self._queue_s:
             connection = next(iter(self._waiting))

@@ -1,4 +1,8 @@
-"""The simulated disk under a node's acceptor log: capacity, latency, I/O errors, and writes that a crash interrupts."""
+"""The simulated disk under a node's acceptor log: capacity, latency, I/O errors, and writes that a crash interrupts.
+
+Each `Machine` has one disk, which outlives the machine's processes. A write takes two steps: a *commit*, after which it
+survives a crash of the process, and a *sync*, after which it also survives a power loss.
+"""
 
 from collections.abc import Callable
 from math import inf
@@ -20,18 +24,19 @@ from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted, LogWri
 FREE_MIN_BYTES: Final = 8 << 20
 """The nodes' `--disk-free-min-mib`."""
 _CAPACITY_BYTES: Final = 1 << 40
-_COMMIT_BYTES: Final = 32 << 10  # a log write takes at least a page of the log, and later one of the state database
+# The fixed cost of a log write: at least a page of the log, and later a page of the state database.
+_COMMIT_BYTES: Final = 32 << 10
 
 
 class SimulatedVolume:
-    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. Truncating the log frees none."""
+    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. Truncating the log frees no space."""
 
     def __init__(self) -> None:
         self._free_bytes = _CAPACITY_BYTES
         self._reserve_bytes = 0
 
     def usage(self) -> Usage:
-        """Measure the volume."""
+        """Return the free space and the size of the reserve file."""
         return Usage(self._free_bytes, inf, self._reserve_bytes)
 
     def set_reserve(self, size_bytes: int) -> None:
@@ -99,6 +104,7 @@ class SimulatedDisk:
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
         self._unsynced_write: LogWrite | None = None  # always the first of the commits since the last sync
+        # The time at which all syncs that were started so far will have ended.
         self.busy_until = 0.0
 
         self.slowdowns: dict[int, float] = {}
@@ -144,6 +150,7 @@ class SimulatedDisk:
         self.files = LogFiles(node_id, self._scheduler)
 
     def _forget_log(self) -> None:
+        """Report the current log as lost, and reset the fields that describe it."""
         self._report_log_lost()
         self._log_generation += 1
         self.acceptor_id = None
@@ -193,6 +200,7 @@ class SimulatedDisk:
         self._scheduler.at(self.busy_until, finish)
 
     def _on_write_durable(self, *, during_crash: bool) -> None:
+        """Report the unsynced write, if there is one, as durable to the trace and the checker."""
         write = self._unsynced_write
         if write is not None:
             self._unsynced_write = None
@@ -206,7 +214,7 @@ class SimulatedDisk:
         return self._unsynced_write
 
     def lose_unsynced_commits(self, *, keep: int = 0) -> None:
-        """Undo all but the first `keep` commits since the last sync, for a crash that follows."""
+        """Undo all but the first `keep` commits since the last sync. The caller must crash the process next."""
         self.files.lose_unsynced_commits(keep=keep)
         write = self._unsynced_write
         if keep == 0 and write is not None:
@@ -214,7 +222,7 @@ class SimulatedDisk:
             self._trace.emit(LogWriteLost(self._scheduler.now, self._machine_id, write))
 
     def crash(self, *, power_lost: bool = False) -> None:
-        """Close the log. Commits survive the process, but a power loss keeps only some of those that are not synced."""
+        """Close the log. All commits survive, unless `power_lost` is set: then unsynced commits may be lost."""
         if power_lost:
             self.lose_unsynced_commits(keep=self._rng.randint(0, self.files.unsynced_commits))
             self.files.lose_unsynced_marks(self._rng)

@@ -1,4 +1,7 @@
-"""Subclasses of the production `Paxos` and `Store` classes that report their activity to invariant checkers."""
+"""Subclasses of the production `Paxos` and `Store` classes that report their activity to invariant checkers.
+
+`SimulatedProcess` builds its replica from these classes, so the production code needs no hooks for the checkers.
+"""
 
 from collections.abc import Callable
 from random import Random
@@ -36,6 +39,7 @@ class InstrumentedPaxos(Paxos):
         self._on_read_index_requested = on_read_index_requested
         self._on_effects = on_effects
         self._on_proposed = on_proposed
+        # The proposals that Paxos has not yet reported as decided or lost.
         self._unresolved: dict[ProposalId, Value] = {}
 
     def propose(self, value: bytes | Value, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
@@ -71,7 +75,11 @@ class InstrumentedPaxos(Paxos):
 
 
 class InstrumentedStore(Store):
-    """The state machine, reporting to callbacks. `after_slot` may raise to simulate a crash mid-transaction."""
+    """The state machine, with callbacks that report its progress.
+
+    `on_apply` receives each applied slot with its batch and results. `after_slot` runs next, and may raise to simulate
+    a crash in the middle of a transaction. `on_state_commit` receives `applied_end` and the state hash of each commit.
+    """
 
     def __init__(
         self,
@@ -108,7 +116,7 @@ class InstrumentedStore(Store):
         self._file.on_checkpoint()
 
     def is_checkpoint_due(self) -> bool:
-        """Decide at random, because the simulated file has no WAL that could grow."""
+        """Decide at random whether to checkpoint, because the simulated file has no write-ahead log that could grow."""
         return self._file.is_checkpoint_due()
 
     def _checkpoint_job(self) -> Callable[[], None]:

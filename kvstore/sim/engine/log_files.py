@@ -1,8 +1,9 @@
 """The files of a simulated acceptor log, and the ways in which they can be corrupted.
 
-The model follows SQLite. Recent transactions stay in the WAL until a checkpoint. Corruption in the WAL silently loses
-all later transactions, while corruption in the database affects only the record itself. Detecting corruption is left to
-the production code that opens the log.
+`SimulatedDisk` keeps its log in these files, which are modelled on SQLite. Recent transactions stay in the write-ahead
+log (WAL) until a checkpoint moves them to the database. Corruption in the WAL silently loses all later transactions,
+while corruption in the database affects only the record itself. Detecting corruption is left to the production code
+that opens the log. The records are numbered in order, and a record's number is called its *sequence*.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
@@ -21,6 +22,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.engine.scheduler import Scheduler
 
+# The WAL counts as full when it holds this many commits.
 _CHECKPOINT_COMMITS: Final = 64
 _BACKUPS_MAX: Final = 4
 _MARKS_SYNCED_WITHIN_S: Final = 0.01
@@ -59,18 +61,22 @@ class _HighWaterFile(MemoryHighWater):
         self.mark = rng.choice(self._marks).mark
 
     def _sync(self) -> None:
+        """Forget the marks that a newer, durable mark has replaced."""
         until = self._scheduler.now - _MARKS_SYNCED_WITHIN_S
         while len(self._marks) > 1 and self._marks[1].at <= until:
             self._marks.popleft()
 
 
 class _Backup(NamedTuple):
+    """A copy of the log's database and of its high-water mark."""
+
     meta: LogMetadata
     records: dict[int, LogRow]
     mark: HighWaterMark
 
     @property
     def version(self) -> tuple[int, int]:
+        """A key that orders backups from oldest to newest."""
         return self.mark.incarnation, self.mark.sequence
 
 
@@ -198,19 +204,19 @@ class LogFiles:
     def roll_back_log(self, rng: Random) -> bool:
         """Restore the database from an older backup, keeping the current high-water mark."""
         current_version = self._back_up().version
-        older = [backup for backup in self._backups if backup.version < current_version]
-        if not older:
+        older_backups = [backup for backup in self._backups if backup.version < current_version]
+        if not older_backups:
             return False
-        self._restore(rng.choice(older))
+        self._restore(rng.choice(older_backups))
         return True
 
     def roll_back_directory(self, rng: Random, *, last_record_known_to_peers: int) -> bool:
         """Restore the database and the mark from a backup that ends before the record `last_record_known_to_peers`."""
         # All peers know that this log has reached that record, so they can detect the rollback.
-        older = [backup for backup in self._backups if backup.mark.sequence < last_record_known_to_peers]
-        if not older:
+        older_backups = [backup for backup in self._backups if backup.mark.sequence < last_record_known_to_peers]
+        if not older_backups:
             return False
-        backup = rng.choice(older)
+        backup = rng.choice(older_backups)
         self._restore(backup)
         self._high_water.write_durably(backup.mark)
         return True
@@ -233,6 +239,7 @@ class LogFiles:
             del self._disk.records[lost]
 
     def _sequences_up_to_mark(self) -> list[int]:
+        """Return the sequences of the records whose loss the node can detect."""
         mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 

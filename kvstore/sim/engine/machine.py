@@ -1,4 +1,9 @@
-"""A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements."""
+"""A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
+
+`World` creates the machines, and faults act on them. A `Machine` holds everything that survives a crash. It also does
+the work that the server does outside the node loop: joining the cluster, handshakes and snapshot transfers. The node
+loop itself is in `SimulatedProcess`, of which each start creates a new instance.
+"""
 
 import enum
 from collections.abc import Callable, Coroutine, Mapping
@@ -112,6 +117,7 @@ class Machine:
         self.disk = disk
         self.clock = Clock(scheduler)
         self.wall_clock_start_s = settings.wall_clock_start_s
+        # The true time of the first start after the last power loss. Initially, a time before the simulation began.
         self._booted_at = -1.0
         self.settings = settings
         self._machines = machines
@@ -129,7 +135,9 @@ class Machine:
         self._fetcher: SnapshotFetcher | None = None
         self.snapshots_sent = 0
         self.snapshot_problem: str | None = None
+        # Whether the last process ended in a power loss.
         self._power_lost = False
+        # Whether the state database was deleted on purpose, and the node has not run since.
         self._has_lost_state = False
         self._process: SimulatedProcess | None = None  # None while the node is down or still starting
 
@@ -213,6 +221,8 @@ class Machine:
                 self._start_up_after(self._fetch_first_snapshot(log, needed.min_applied_end), log)
 
     def _start_up_after(self, step: Coroutine[Any, Any, None], log: MemoryAcceptorLog) -> None:
+        """Run `step` in a task, and then continue the start-up. Shut down instead if `step` raises `JoinFailed`."""
+
         async def find_failure() -> str | None:
             try:
                 await step
@@ -244,6 +254,8 @@ class Machine:
         await self._contact(log).join(joiner, report=lambda _reason: None)
 
     async def _fetch_first_snapshot(self, log: MemoryAcceptorLog, min_applied_end: Slot) -> None:
+        """Install a snapshot from a peer on a starting node that cannot recover from its own files."""
+
         async def refresh_peers() -> None:
             # As in the server, the members that dial this node reveal their addresses.
             callers = [m.id for m in self._machines.values() if m.is_up and log.acceptor_id in m.process.peer_machines]
@@ -264,6 +276,7 @@ class Machine:
         return ClusterContact(log, call=self._call_join, find_seeds=find_seeds)
 
     async def _call_join(self, address: str, request: pb.JoinRequest) -> pb.JoinReply | None:
+        """Send a join request, and return the reply. Return None if the call is lost, is not served or times out."""
         peer = self._machines[machine_of(address)]
 
         def send(finish: Callable[..., None]) -> None:
@@ -294,6 +307,7 @@ class Machine:
             await fetcher.run(self.replica, self.process.post)
 
     def _restart_without_state(self) -> None:
+        """Delete the state database to make room for a snapshot, and restart the node."""
         self.disk.volume.release(self.store.size_bytes())
         self.kill("its state is in the way of a snapshot")
         self.lose_state()
@@ -332,6 +346,10 @@ class Machine:
         )
 
     def _run(self, log: MemoryAcceptorLog) -> None:
+        """Recover a process from the disk, report it to the checkers, and start its loop.
+
+        May raise `SnapshotNeeded`.
+        """
         rng = Random(self._rng.getrandbits(64))  # noqa: S311
         process = SimulatedProcess(self, log, self._new_cluster_clock(), rng)
         self._process = process
@@ -581,6 +599,7 @@ class Machine:
                 self._on_diverged(other, slot)
 
     def _on_diverged(self, other: "Machine", slot: int) -> None:
+        """Disconnect two nodes whose histories differ at `slot`, and shut down either node if it is outvoted."""
         ours = self.process.log.acceptor_id
         theirs = other.process.log.acceptor_id
         self.consensus.on_divergence_reported(ours, theirs, slot)
@@ -649,12 +668,12 @@ class Machine:
             return outcome
 
         self.trace.emit(MembershipChangeRequested(self.scheduler.now, self.id, change))
-        key = object()
-        node.start(key, serve, lambda outcome: respond(None if isinstance(outcome, Unknown) else outcome))
-        self.scheduler.after(self._rpc_timeout_s, partial(node.abandon, key, "timed out"))
+        call_id = object()
+        node.start(call_id, serve, lambda outcome: respond(None if isinstance(outcome, Unknown) else outcome))
+        self.scheduler.after(self._rpc_timeout_s, partial(node.abandon, call_id, "timed out"))
 
     def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:
-        """Call `action(replica, now)` in the next iteration."""
+        """Call `action(replica, now)` in the next iteration of the node loop. Do nothing unless the node is up."""
         process = self._process
         if process is not None:
             process.post(partial(action, process.replica))

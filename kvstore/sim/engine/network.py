@@ -36,6 +36,7 @@ from kvstore.sim.events import (
     Trace,
 )
 
+# How often an RPC message on a stalled link checks whether the stall has ended.
 _STALL_POLL_S: Final = 0.05
 _PROBE_BYTES: Final = 66
 
@@ -119,7 +120,7 @@ class Connection:
 
 
 class Endpoint(Protocol):
-    """What the network needs of a machine. `Machine` implements this."""
+    """The methods that the network calls on a machine. `Machine` implements them."""
 
     @property
     def is_up(self) -> bool:
@@ -132,7 +133,7 @@ class Endpoint(Protocol):
         """Note that a part of the packet has arrived."""
 
     def shake_hands(self, other: Self) -> bool:
-        """Dial each other, and return whether both were accepted."""
+        """Let this machine and `other` dial each other, and return whether both handshakes were accepted."""
 
     def link_up(self, peer: MachineId) -> None:
         """Note that `peer` is connected."""
@@ -161,6 +162,7 @@ class Network:
         self._latency_s = latency_s
         self._machines = machines
         self._link_states: dict[MachineId, LinkState[MachineId]] = {}
+        # The pairs of machines, lower id first, for which a redial is scheduled.
         self._redialing: set[tuple[MachineId, MachineId]] = set()
         self._message_ids = count(1)
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
@@ -217,13 +219,14 @@ class Network:
                 partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail, size_bytes=size_bytes),
             )
         elif size_bytes and effect.bottleneck is not None:
-            rest = partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail)
-            effect.bottleneck.send((sender, to), size_bytes, on_progress=lambda: None, on_done=rest)
+            send_after_bottleneck = partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail)
+            effect.bottleneck.send((sender, to), size_bytes, on_progress=lambda: None, on_done=send_after_bottleneck)
         else:
             is_lost = effect.cut or self._rng.random() < effect.loss
             self._scheduler.after(self._latency() + effect.delay_s, fail if is_lost else deliver)
 
     def _dispatch(self, link: Link, packet: Packet) -> None:
+        """Schedule the arrival of a packet: after the earlier packets of its connection, unless a fault reorders it."""
         arrival = self._scheduler.now + self._latency() + link.effect.delay_s
         if link.effect.reorder and self._rng.random() < link.effect.reorder:
             arrival += self._latency() * 20 * self._rng.random()  # long enough for later messages to overtake it
@@ -233,6 +236,7 @@ class Network:
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
 
     def _arrive_in_part(self, link: Link, packet: Packet) -> None:
+        """Tell the receiver that part of `packet` has arrived, at most once per `ACK_INTERVAL_S` and connection."""
         connection = packet.connection
         now = self._scheduler.now
         was_reset = packet.resets_when_sent != connection.resets
@@ -245,6 +249,7 @@ class Network:
             self._machines[packet.to].deliver_partial(packet)
 
     def _arrive(self, link: Link, packet: Packet) -> None:
+        """Deliver a packet that has crossed its link, or else drop it or hold it, as the current faults require."""
         connection = packet.connection
         if packet.resets_when_sent != connection.resets:
             self._drop(packet, DropCause.RESET)
@@ -282,14 +287,16 @@ class Network:
     def _latency(self) -> float:
         return self._latency_s * (0.5 + self._rng.random())
 
-    # Probes
+    # Probes, with which the production `HostMonitor` finds out whether the leader's host has vanished
 
     def traffic(self, node: MachineId, peer: MachineId) -> Traffic:
         """Return what `node`'s kernel would know about its consensus connection to `peer`."""
-        out = self.links[node, peer]
-        back = self.links[peer, node]
-        round_trip_s = max(out.probe_round_trip_s, 2 * self._latency_s + out.effect.delay_s + back.effect.delay_s)
-        return Traffic(out.probes_sent, back.arrivals, 3 * round_trip_s)
+        outbound = self.links[node, peer]
+        inbound = self.links[peer, node]
+        round_trip_s = max(
+            outbound.probe_round_trip_s, 2 * self._latency_s + outbound.effect.delay_s + inbound.effect.delay_s
+        )
+        return Traffic(outbound.probes_sent, inbound.arrivals, 3 * round_trip_s)
 
     def send_probe(self, node: MachineId, peer: MachineId) -> None:
         """Send a segment that `peer`'s kernel acknowledges, even if its process is paused or waits for the disk."""
@@ -424,6 +431,10 @@ class Network:
         self._reconnect_soon(connection)
 
     def _report_reset(self, broken: list[tuple[Connection, int]]) -> None:
+        """Tell both ends that connections were reset, except for those that were redialed or reset again meanwhile.
+
+        `broken` pairs each connection with the value of its `resets` just after the reset.
+        """
         still_down = [connection for connection, resets in broken if connection.resets == resets and not connection.up]
         for connection in still_down:
             self._close_at_receiver(connection)

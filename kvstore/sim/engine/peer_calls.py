@@ -1,6 +1,7 @@
 """Simulated threads, calls and files for the production code that joins a cluster and transfers snapshots.
 
-That code is asynchronous. Each run of a node has its own event loop, so a crash can interrupt it at every `await`.
+That code is asynchronous. `Machine` gives it a new event loop at each start of the node, so that a crash can interrupt
+the code at any `await`.
 """
 
 import asyncio
@@ -27,8 +28,9 @@ T = TypeVar("T")
 RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
 """The time limit of a call to a peer, and of each chunk of a snapshot."""
 
+# The time that any function takes in a simulated thread.
 _THREAD_S: Final = 0.0005
-_CHUNK_BYTES_MIN: Final = 1024  # a frame's header travels with its payload
+_CHUNK_BYTES_MIN: Final = 1024  # smaller pieces are combined, so that a frame's header travels with its payload
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,11 +48,12 @@ class BackgroundTasks(SimulatedEventLoop):
     def __init__(self, scheduler: Scheduler, clock: Clock, *, is_paused: Callable[[], bool]) -> None:
         super().__init__(scheduler, clock, self._on_timer)
         self._is_paused = is_paused
+        # The unfinished tasks. Unlike a set, a dict has a deterministic order.
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._has_ended = False
 
     def spawn(self, work: Coroutine[Any, Any, T], then: Callable[[T], None] = lambda _result: None) -> None:
-        """Start a task, and pass its result to `then`. An exception in it fails the simulation."""
+        """Start a task, and pass its result to `then`. An exception in the task fails the simulation."""
 
         def on_done(task: "asyncio.Task[T]") -> None:
             if not task.cancelled():
@@ -103,7 +106,7 @@ async def run_in_simulated_thread(function: Callable[[], T]) -> T:
 
 
 async def wait_for_callback(start: Callable[[Callable[..., None]], None], *, timeout_s: float) -> Any:
-    """Call `start` with a callback. Return the value that the callback first gets, or None after a timeout."""
+    """Call `start(callback)`, and return the first value passed to `callback`, or None after a timeout."""
     result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def callback(value: object = None) -> None:
@@ -146,6 +149,8 @@ class SnapshotConnection:
             self.close(reason)
 
     async def _send_chunk(self, chunk: bytes) -> bool:
+        """Send a chunk, and return whether the receiver consumed it within the time limit."""
+
         def send(acknowledge: Callable[..., None]) -> None:
             deliver = partial(self._arrived.put_nowait, (chunk, acknowledge))
             self._send_message(deliver=deliver, fail=acknowledge, size_bytes=len(chunk))
@@ -153,7 +158,7 @@ class SnapshotConnection:
         return bool(await wait_for_callback(send, timeout_s=self._timeout_s))
 
     def close(self, reason: str) -> None:
-        """End the stream. The receiver tells from the data whether it is complete."""
+        """End the stream. Only the data tells the receiver whether the snapshot is complete."""
         self._arrived.put_nowait(reason)
 
     async def receive(self, on_chunk: ChunkHandler) -> None:

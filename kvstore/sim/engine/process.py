@@ -67,6 +67,7 @@ from kvstore.sim.events import (
 from kvstore.state.limits import StateLimits
 from kvstore.state.store import Phase
 
+# The time from the arrival of an input to the iteration that handles it.
 _WAKE_DELAY_S: Final = 1e-4
 _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before its deadline
 
@@ -80,7 +81,8 @@ class NodeSettings:
 
     With `monitors_hosts` followers detect a leader whose host has vanished, as the server does on Linux.
 
-    `wall_clock_start_s` is what the node's wall clock, if it has one, shows when the simulation starts.
+    `wall_clock_start_s` is the reading of the node's wall clock when the simulation starts. With None, the node has no
+    wall clock.
     """
 
     paxos: PaxosConfig
@@ -101,7 +103,7 @@ class Failpoint:
 
 
 class _Killed(BaseException):
-    """Unwinds the iteration after a crash at a failpoint."""
+    """Unwinds the iteration when the process ends in the middle of it, for example at a failpoint."""
 
 
 class ReceivedMessage(NamedTuple):
@@ -113,7 +115,7 @@ class ReceivedMessage(NamedTuple):
 
 
 class Host(Protocol):
-    """What a process needs of the machine that it runs on. `Machine` implements this."""
+    """The parts of a machine that its process uses. `Machine` implements this protocol."""
 
     id: MachineId
     settings: NodeSettings
@@ -134,7 +136,7 @@ class Host(Protocol):
         """Stop the node for good."""
 
     def on_disk_full(self) -> None:
-        """Crash the process, and start another once there is room."""
+        """Crash the process, and start a new process once the disk has room."""
 
     def on_snapshot_offer(self, source: AcceptorId) -> None:
         """Fetch a snapshot from `source`."""
@@ -177,7 +179,8 @@ class SimulatedProcess:
         )
         self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
         start_id = hash(machine.clock.now())  # each start sets the clock to a random reading
-        self.completed_records = missing_records(log, self.store)  # which the recovery appends to the log
+        # `recover_replica` appends these records to the log. The machine then reports them to the consensus checker.
+        self.completed_records = missing_records(log, self.store)
         self.replica = recover_replica(
             self.log,
             self.store,
@@ -195,6 +198,7 @@ class SimulatedProcess:
 
         # This verifies connecting peers against the cluster id and the members that are recorded in the log.
         self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
+        # The newest entry of the timeline when this node last compared timelines with its peers.
         self._compared_run = self.handshaker.last_run
         self.divergence = Divergence(self._acceptor_id)
         self.peer_machines = machines_of_peers(self.log)
@@ -206,6 +210,7 @@ class SimulatedProcess:
         self.is_paused = False
         self.inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._iteration_scheduled = False
+        # The scheduler cannot cancel a timer. Instead, a timer does nothing if this id has changed since it was set.
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
         if settings.monitors_hosts:
@@ -235,6 +240,7 @@ class SimulatedProcess:
     def _make_paxos(
         self, config: PaxosConfig, durable: RecoveredState, *, rng: Random, now: float
     ) -> InstrumentedPaxos:
+        """Create the Paxos instance for `recover_replica`, and keep it and its recovered state for the checkers."""
         self.recovered = durable
         self.paxos = InstrumentedPaxos(
             config,
@@ -287,6 +293,7 @@ class SimulatedProcess:
             self.post(lambda _now: self.replica.membership.learn(configuration))
 
     def _adopt_configuration(self, configuration: ClusterConfiguration) -> None:
+        """Store a new configuration, and update the connections to match. Shut down if it excludes this node."""
         self._hit_failpoint("log_write.before")
         self.log.store_configuration(configuration, sync=False)
         if reason := reason_node_must_exit(configuration, self._acceptor_id):
@@ -440,6 +447,7 @@ class SimulatedProcess:
         self._hit_failpoint("send.after")
 
     def _append(self, write: LogWrite) -> None:
+        """Commit a log write. If the disk is full, release the reserve file, and crash if that does not help."""
         self._hit_failpoint("log_write.before")
         volume = self._disk.volume
         has_space = volume.take_space(write)
@@ -494,6 +502,7 @@ class SimulatedProcess:
         self._state_checker.on_read_index_requested(self._machine.id, read_id)
 
     def _report_applied_slots(self) -> None:
+        """Trace the slots applied since the last report, and check the resulting state hash."""
         start = self._traced_applied_end
         end = Slot(self.store.applied_end)
         if start == end or self.store.phase is Phase.IN_SLOT or self.replica.is_quarantined:

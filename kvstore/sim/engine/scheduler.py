@@ -61,6 +61,7 @@ class Clock:
         self._scheduler = scheduler
         self._since = 0.0  # the true time at which `_reading` was recorded
         self._reading = 0.0
+        # The values of `gained_s` and `lost_s` at the time `_since`.
         self._gained_s = 0.0
         self._lost_s = 0.0
         self.rate = 1.0
@@ -72,12 +73,12 @@ class Clock:
 
     @property
     def gained_s(self) -> float:
-        """The total of all jumps, and of the time gained on true time while running fast."""
+        """The total seconds by which this clock has outrun true time, through jumps and by running fast."""
         return self._gained_s + (self._scheduler.now - self._since) * max(0.0, self.rate - 1)
 
     @property
     def lost_s(self) -> float:
-        """The total time lost on true time while running slow."""
+        """The total seconds by which this clock has fallen behind true time by running slow."""
         return self._lost_s + (self._scheduler.now - self._since) * max(0.0, 1 - self.rate)
 
     def reset(self, reading: float) -> None:

@@ -1,4 +1,8 @@
-"""Client requests in a simulated node: the production request layer and lock service, on the simulated event loop."""
+"""Serves client requests in a simulated node, with the production request layer and lock service.
+
+Each `SimulatedProcess` has one `SimulatedNode`. The machine passes it client calls through `call`. The process drives
+it by calling `begin_iteration` and `respond` in each iteration of the node loop.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
@@ -68,14 +72,16 @@ class SimulatedNode(ClientRequests):
         self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
         self._responders: dict[Hashable, Callable[[Any], None]] = {}  # only for calls whose client still waits
         self._session_writes: dict[tuple[int, int], asyncio.Future[Result]] = {}  # by (session, sequence number)
+        # The store's `applied_end` when the apply listeners were last notified.
         self._notified_applied_end = self.store.applied_end
         self._has_process_ended = False
 
-    # The backend
+    # The `Backend` methods, which the production services call
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         """Replicate one entry. Simulated clients and the lock service never send several entries at once."""
         (entry,) = entries
+        # A unique token, by which the checker matches the result with the request.
         check_id = object()
         if lease_id := grant_in(entry).ID:
             self._checker.leases.on_request(check_id, lease_id)
@@ -91,14 +97,14 @@ class SimulatedNode(ClientRequests):
         return [result]
 
     async def wait_for_read_index(self) -> None:
-        """Wait until a local read is linearizable, and check that it is."""
+        """Wait until a read of this node's store would be linearizable, and have the checker verify that."""
         check_id = object()
         self._checker.on_read_request(self._machine_id, check_id)
         await super().wait_for_read_index()
         self._checker.on_read_allowed(self._machine_id, check_id, applied_end=self.store.applied_end)
 
     async def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Mapping[int, int]:
-        """Renew one lease."""
+        """Renew one lease, and return its TTL in seconds by lease id. A negative TTL means that it was not found."""
         (lease_id,) = lease_ids
         leases = self._checker.leases
         check_id = object()
@@ -129,7 +135,7 @@ class SimulatedNode(ClientRequests):
         self._apply_listeners.append(listener)
         return lambda: self._apply_listeners.remove(listener)
 
-    # Calls
+    # Calls from simulated clients
 
     def start(
         self, call_id: Hashable, serve: Callable[[], Awaitable[T]], respond: Callable[[T | Unknown], None]
@@ -187,6 +193,7 @@ class SimulatedNode(ClientRequests):
         self.start(object(), serve, call.respond)
 
     async def _write(self, entry: Entry) -> Reply:
+        """Replicate a write that has no client session. Return `Failed` if the write was never proposed."""
         try:
             (result,) = await self.write_all([entry])
         except (TooManyRequests, NotProposed, NoLeader) as error:
@@ -201,6 +208,7 @@ class SimulatedNode(ClientRequests):
         return RetrySessionOpened(session)
 
     async def _write_in_session(self, entry: Entry) -> Reply:
+        """Replicate a write in a client session. Concurrent retries of the write wait for the same result."""
         self.attach_session(entry.session, partial(self._on_session_results, entry.session))
         await self.submit_writes(entry.session, [entry])
         future = self._session_writes.setdefault((entry.session, entry.sequence), self._loop.create_future())
@@ -228,7 +236,7 @@ class SimulatedNode(ClientRequests):
     def _on_done(self, call_id: Hashable, task: "asyncio.Task[Any]") -> None:
         del self._tasks[call_id]
         if not (self._has_process_ended or task.cancelled()):
-            reply = task.result()  # raises what a checker has found, even in an abandoned call
+            reply = task.result()  # re-raises any invariant violation, even if the call was abandoned
             respond = self._responders.pop(call_id, None)
             if respond is not None:
                 respond(reply)

@@ -39,7 +39,7 @@ class StateFile:
             del self._checkpoints[:-_CHECKPOINTS_KEPT]
 
     def is_checkpoint_due(self) -> bool:
-        """Return whether the node should find the WAL long."""
+        """Decide at random whether the node should checkpoint, as it would if its write-ahead log had grown long."""
         return self._rng.random() < self._checkpoint_chance
 
     def on_checkpoint(self) -> None:
@@ -53,7 +53,7 @@ class StateFile:
         self.on_checkpoint()
 
     def connect(self) -> sqlite3.Connection:
-        """Stand in for a second connection, which an in-memory database cannot have, with a copy."""
+        """Return a connection to a copy of the database, because an in-memory database allows only one connection."""
         return open_in_memory(self.connection.serialize())
 
     def crash(self) -> None:
@@ -93,7 +93,7 @@ class StateFile:
         return problems
 
     def exceeded_limits(self, limits: StateLimits) -> list[str]:
-        """Describe the session rows that exceed `limits` or are orphaned."""
+        """Describe the session tables that exceed `limits`, and any stored responses whose session no longer exists."""
         checks = (
             (
                 "sessions",
@@ -113,9 +113,9 @@ class StateFile:
         )
         problems = []
         for label, query, allowed in checks:
-            (found,) = self.connection.execute(query).fetchone()
-            if found is not None and found > allowed:
-                problems.append(f"{label}: {found}")
+            (row_count,) = self.connection.execute(query).fetchone()
+            if row_count is not None and row_count > allowed:
+                problems.append(f"{label}: {row_count}")
         return problems
 
     def read_progress(self, limits: StateLimits) -> tuple[int, bytes]:

@@ -1,4 +1,7 @@
-"""The production watch hub of a simulated node."""
+"""Runs the production watch hub in a simulated node.
+
+Each `SimulatedProcess` has a `WatchServer`. The simulated watchers reach it through `Machine.call_watch_server`.
+"""
 
 from random import Random
 

@@ -4,7 +4,10 @@ A history is linearizable if its requests have a total order that respects real 
 returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
 need a position in that order. The module `decided_log` takes their positions from the replicas' logs.
 
-The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1.
+The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1. For
+example, a put that returns revision 5 has position 10, and a get that returns revision 4 has position 9. The get
+therefore comes first, which is a violation if the put had returned before the get was invoked.
+
 An *operation* is one attempt by a client; a *request* groups an operation with its retries.
 """
 
@@ -36,6 +39,7 @@ def check_order(requests: list[Request], unknown_writes: Mapping[int, Request]) 
 
 
 def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:
+    """Yield a violation for each write that claims to have created the same revision as another write."""
     writers: dict[int, Request] = {}
     for request in requests:
         if request.response is None or not request.changed_state:
@@ -56,23 +60,23 @@ def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable
 
     Requests with equal positions read the same state and may be linearized in any order.
     """
-    latest: Request | None = None  # The request invoked last among all lower positions.
+    last_invoked: Request | None = None  # The request invoked last among all lower positions.
     latest_position = 0
     for position, group in itertools.groupby(sorted(positions, key=itemgetter(0)), key=itemgetter(0)):
         requests = [request for _, request in group]
         for request in requests:
-            if latest is not None and request.returned_at < latest.invoked_at:
+            if last_invoked is not None and request.returned_at < last_invoked.invoked_at:
                 yield Violation(
                     Anomaly.REAL_TIME_ORDER,
-                    (*request.operations, *latest.operations),
+                    (*request.operations, *last_invoked.operations),
                     expected=(
                         f"the first (returned at {request.returned_at}) "
-                        f"before the second (invoked at {latest.invoked_at})"
+                        f"before the second (invoked at {last_invoked.invoked_at})"
                     ),
                     actual=f"the first at revision {position // 2}, the second at revision {latest_position // 2}",
                     revision=position // 2,
                 )
-        last = max(requests, key=lambda request: request.invoked_at)
-        if latest is None or last.invoked_at > latest.invoked_at:
-            latest = last
+        last_in_group = max(requests, key=lambda request: request.invoked_at)
+        if last_invoked is None or last_in_group.invoked_at > last_invoked.invoked_at:
+            last_invoked = last_in_group
             latest_position = position

@@ -1,4 +1,4 @@
-"""Checks a history against the replicas' decided logs.
+"""Checks a client history against the replicas' decided logs, as one step of `checker.check`.
 
 The pair (session, sequence) is a *write id*, which all retries of a write share. Session 0 means that the write has no
 id. A `Request` combines all attempts at one write, which the history records separately.
@@ -71,6 +71,7 @@ def check_logs(history: History, requests: list[Request], logs: Logs) -> tuple[l
 
 
 def _merge_logs(logs: Logs) -> tuple[dict[int, tuple[Command, ...]], list[Violation]]:
+    """Return the commands of each slot, and a violation for each slot that is missing or differs between replicas."""
     slots: dict[int, tuple[Command, ...]] = {}
     first_replica: dict[int, Hashable] = {}
     violations: list[Violation] = []
@@ -99,11 +100,14 @@ class _Execution:
 
 
 class _LogChecker:
+    """Matches a log with the clients' requests. Call `replay` with each command in order, then `match_requests`."""
+
     def __init__(self, history: History, requests: list[Request]) -> None:
         self.violations: list[Violation] = []
         self.unknown_writes: dict[int, Request] = {}
         self._requests = requests
         self._model = Model(revision=history.revision, entries=history.entries)
+        # The replayed commands, by write id if they have one, and by the revision that they created, if any.
         self._by_write_id: dict[tuple[int, int], _Execution] = {}
         self._by_revision: dict[int, _Execution] = {}
         self._matched_revisions: set[int] = set()
@@ -129,7 +133,7 @@ class _LogChecker:
             self._check_reads()
 
     def match_requests(self) -> None:
-        """Pair requests with the replayed commands and report the leftovers on both sides."""
+        """Pair requests with the replayed commands, and report the requests and commands that lack a partner."""
         for request in self._requests:
             if request.write_id is not None:
                 self._match_by_write_id(request, request.write_id)
@@ -168,8 +172,10 @@ class _LogChecker:
         self._check_response(request, execution.response)
 
     def _match_by_action(self) -> None:
+        """Attribute each change that is still unmatched to a request with the same action and an unknown outcome."""
         by_action: dict[Action, list[Request]] = defaultdict(list)
         candidates: dict[Action, list[Request]] = defaultdict(list)
+        # Newest first, so that `pop` returns the request that was invoked first.
         for request in sorted(self._requests, key=lambda request: -request.invoked_at):
             by_action[request.action].append(request)
             if request.has_unknown_outcome and request.write_id is None:
@@ -188,6 +194,7 @@ class _LogChecker:
                 self._report(classify_extra_write(requests), requests[:2], "one request per change", command, execution)
 
     def _check_reads(self) -> None:
+        """Check the reads that returned the model's current revision."""
         for request in self._unchecked_reads.pop(self._model.revision, ()):
             self._check_response(request, self._model.dry_run(request.action))
 

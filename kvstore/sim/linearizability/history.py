@@ -9,8 +9,8 @@ An operation has one of three outcomes:
 Operations with the same (session, sequence) are attempts of one `Request`, which must take effect at most once and have
 one response. A retry without a session is a separate request; record the first attempt as `Unknown`.
 
-A history must include every writer, because a change without a matching operation is reported as a phantom write. It
-must not include serializable reads or reads of past revisions. All times must come from one monotonic clock.
+A history must include every writer, because a change without a matching operation is reported as a *phantom write*. A
+history must not include serializable reads or reads of past revisions. All times must come from one monotonic clock.
 """
 
 import functools
@@ -76,7 +76,7 @@ class Operation:
 
 @dataclass(slots=True)
 class History:
-    """Operations in any order, with the revision and key-value pairs that the store had before the first of them."""
+    """Operations in any order. `revision` and `entries` describe the store before the first operation."""
 
     operations: list[Operation] = field(default_factory=list)
     revision: int = 1
@@ -181,7 +181,7 @@ class Request:
 
     @property
     def has_unknown_outcome(self) -> bool:
-        """Whether the outcome is unknown."""
+        """Whether no attempt got a response, but at least one attempt may have taken effect."""
         return self.response is None and not self.failed
 
     @property
@@ -250,6 +250,7 @@ def merge_retries(operations: Iterable[Operation]) -> tuple[list[Request], list[
 
 
 def _merge_attempts(attempts: list[Operation], write_id: tuple[int, int] | None) -> Request:
+    """Combine the attempts of one request. The request has failed only if every attempt failed."""
     viable_attempts = [attempt for attempt in attempts if not isinstance(attempt.outcome, Failed)]
     responses = [attempt.outcome for attempt in attempts if isinstance(attempt.outcome, Response)]
     return_times = [attempt.returned_at for attempt in attempts if isinstance(attempt.outcome, Response)]
@@ -265,6 +266,7 @@ def _merge_attempts(attempts: list[Operation], write_id: tuple[int, int] | None)
 
 
 def _check_retries(attempts: list[Operation]) -> Iterable[Violation]:
+    """Yield violations if the attempts of one request differ in their action or in their response."""
     for retry in attempts[1:]:
         if attempts[0].action != retry.action:
             yield Violation(Anomaly.INCONSISTENT_RETRY, (attempts[0], retry), attempts[0].action, retry.action)

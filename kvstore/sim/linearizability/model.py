@@ -54,8 +54,10 @@ class Delete:
 class CompareAndSwap:
     """A transaction that writes `value` (None deletes the key) if the field named by `compare` equals `expected`.
 
-    A missing key has version and revisions 0, and fails every value comparison. If `queue` is set, a key with that
-    prefix must also have been created before `key`.
+    A missing key has version and revisions 0, and fails every value comparison.
+
+    `queue` is set only by the lock service, to the key prefix of a lock's waiters. The transaction then also fails if
+    `key` is the oldest key with that prefix, which is the key that holds the lock.
     """
 
     key: bytes
@@ -174,8 +176,8 @@ class Model:
 
     def _compare_and_swap(self, action: CompareAndSwap) -> ApplyResult:
         before = self.select(action.key, b"")
-        absent = None if action.compare == "value" else 0
-        actual = getattr(before[0], action.compare) if before else absent
+        field_if_absent = None if action.compare == "value" else 0
+        actual = getattr(before[0], action.compare) if before else field_if_absent
         queue = self.select(action.queue, prefix_end(action.queue)) if action.queue else ()
         oldest = min(queue, key=lambda entry: entry.create_revision, default=None)
         if actual != action.expected or oldest in before:
@@ -186,9 +188,9 @@ class Model:
     def _put(self, put: Put) -> ApplyResult:
         self.revision += 1
         before = self._entries.get(put.key)
-        created = before.create_revision if before else self.revision
+        create_revision = before.create_revision if before else self.revision
         version = before.version + 1 if before else 1
-        self._set(put.key, KeyValue(put.key, put.value, created, self.revision, version, put.lease))
+        self._set(put.key, KeyValue(put.key, put.value, create_revision, self.revision, version, put.lease))
         response = Response(self.revision, (before,) if before else ())
         return ApplyResult(response, changes=((put.key, before),))
 
@@ -201,6 +203,7 @@ class Model:
         return ApplyResult(Response(self.revision, entries, len(entries)), changes)
 
     def _set(self, key: bytes, entry: KeyValue | None) -> None:
+        """Store `entry` under `key`, or delete the key if `entry` is None. Keep `_keys` sorted."""
         if entry is None:
             if self._entries.pop(key, None) is not None:
                 del self._keys[bisect_left(self._keys, key)]

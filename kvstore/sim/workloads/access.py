@@ -1,7 +1,8 @@
 """The access control workload: an operator who switches authentication on, and keeps changing who may do what.
 
-Every replica authorizes a write when it applies it, so the checkers' comparison of results and state hashes also shows
-that restarts and snapshots change no decision.
+Every replica authorizes a write when it applies the write. The checkers already compare the results and state hashes of
+all replicas. With this workload, that comparison also shows that restarts and snapshots do not change which writes are
+permitted. `Simulation` runs `manage_access` if `SimulationConfig.uses_auth` is set.
 """
 
 from collections.abc import Iterator
@@ -18,10 +19,10 @@ from kvstore.state.auth import ROOT
 from kvstore.state.results import Rejection
 
 USERS: Final = ("alice", "bob")
-"""Each has a role of the same name."""
+"""The users as whom the other workloads' clients act. Each user has a role of the same name."""
 
-_PREFIXES: Final = (KEY_PREFIX, LOCK_NAME, b"ttl/")  # of all keys that the other workloads write
-_GRANT_CHANCE: Final = 0.7  # higher than that of a revocation, so that most writes still succeed
+_PREFIXES: Final = (KEY_PREFIX, LOCK_NAME, b"ttl/")  # these cover all keys that the other workloads write
+_GRANT_CHANCE: Final = 0.7  # grants are likelier than revocations, so that most writes still succeed
 
 
 def manage_access(client: Client, *, timeout_s: float) -> Script:
@@ -40,6 +41,7 @@ def manage_access(client: Client, *, timeout_s: float) -> Script:
 
 
 def _setup() -> Iterator[AuthCommand]:
+    """Yield the commands that create the users, grant them all of `_PREFIXES` and enable authentication."""
     yield AuthCommand(user_add={"name": ROOT})
     yield AuthCommand(user_grant_role={"user": ROOT, "role": ROOT})
     for name in USERS:
@@ -56,6 +58,7 @@ def _grant(role: str, prefix: bytes) -> AuthCommand:
 
 
 def _random_change(rng: Random) -> AuthCommand:
+    """Return a command that grants or revokes a permission, or occasionally switches authentication on or off."""
     role = rng.choice(USERS)
     prefix = rng.choice(_PREFIXES)
     if rng.random() < 0.2:

@@ -61,7 +61,7 @@ class ClientLink:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientContext:
-    """What all clients of a cluster share: the way to its machines, and the records of what they observe."""
+    """The objects that all clients of a cluster share, to reach its machines and to record their observations."""
 
     machines: Mapping[MachineId, Machine]
     link: ClientLink
@@ -78,7 +78,7 @@ class Client:
     def __init__(self, name: str, context: ClientContext, rng: Random) -> None:
         self.name = name
         self.user = ROOT
-        """Who the client is while authentication is on."""
+        """The user as whom the client acts while authentication is on."""
         self.rng = rng
         self.stopping = False
         self.done = False
@@ -86,6 +86,7 @@ class Client:
         """Number of operations that got a response."""
         self._context = context
         self._script: Script | None = None
+        # The call that the script is waiting for. Late replies to earlier calls are ignored.
         self._call: Call | None = None
 
     def any_node(self) -> MachineId:
@@ -124,6 +125,7 @@ class Client:
         return reply
 
     def _advance(self, reply: Reply | None) -> None:
+        """Resume the script with `reply`, and start the next step that it yields."""
         assert self._script is not None
         try:
             step = self._script.send(reply)
@@ -136,6 +138,7 @@ class Client:
             self._attempt(step)
 
     def _attempt(self, attempt: Attempt) -> None:
+        """Send a request, and resume the script when the reply arrives or the request times out."""
         context = self._context
         link = context.link
         machine = context.machines[attempt.node]
@@ -184,6 +187,7 @@ class Worker:
         self._think_time_s = think_time_s
         self._timeout_s = timeout_s
         self._node = client.any_node()
+        # The id of the open session, or 0 if there is none, and the number of the last write in that session.
         self._session = 0
         self._sequence = 0
         self._values_written = 0
@@ -196,7 +200,7 @@ class Worker:
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
-                # About half of the sessions that follow a lost one are transient.
+                # When a session is lost, its successor is transient about half of the time.
                 request = OpenRetrySession(is_transient=self._sequence % 2 == 1)
                 reply = yield Attempt(self._node, request, self._timeout_s)
                 if isinstance(reply, RetrySessionOpened):
@@ -262,6 +266,7 @@ class Worker:
             yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
 
     def _write(self, action: Write) -> Script:
+        """Send a write, retry it while that is safe, and record the attempts as one operation in the history."""
         if self._session:
             self._sequence += 1
         session = self._session
@@ -296,6 +301,7 @@ class Worker:
 
 
 def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest:
+    """Convert an attempt to the message that the node receives."""
     match attempt.action:
         case OpenRetrySession() as open_session:
             return Entry(open_session=open_session)

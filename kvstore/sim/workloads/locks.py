@@ -1,7 +1,7 @@
 """The lease and lock workload.
 
-Each holder runs two clients. One grants a lease, attaches keys to it, competes for the lock, and then revokes or
-abandons the lease. The other sends keep-alives, some timed to arrive just as the lease expires.
+Each `LeaseHolder` runs two clients. The *owner* grants a lease, attaches keys to it, competes for the lock, and then
+revokes or abandons the lease. The *renewer* sends keep-alives, some timed to arrive just as the lease expires.
 
 A revoke or unlock with an unknown outcome may still take effect later. The holder then switches to new lease ids, so
 that the late request cannot affect its next lease or lock.
@@ -66,7 +66,7 @@ class LeaseHolder:
         self._timeout_s = timeout_s
         self._first_lease_id = 1000 * holder_id  # Each holder has its own range of lease ids.
         self._lease = 0
-        """The current lease id, or 0."""
+        """The id of the current lease, or 0 while the holder has no lease."""
         self._renewed_at = 0.0
         """The send time of the latest successful grant or renewal."""
         self._values_written = 0
@@ -77,6 +77,7 @@ class LeaseHolder:
         self._renewer.run(self._keep_alive())
 
     def _use_leases(self) -> Script:
+        """Run the owner: repeatedly grant a lease, use it a few times, and then revoke it or let it expire."""
         while True:
             yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
             if self._owner.stopping:
@@ -84,7 +85,8 @@ class LeaseHolder:
 
             request = LeaseGrantRequest(ID=self._first_lease_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
             put = {"key": b"ttl/%d" % request.ID, "lease": request.ID}
-            txn = TxnRequest(success=[{"request_lease_grant": request}, {"request_put": put}])  # as kvclient grants
+            # A lease with an odd id is granted in one transaction with a put, as kvclient does it.
+            txn = TxnRequest(success=[{"request_lease_grant": request}, {"request_put": put}])
             requested_at = self._scheduler.now
             reply = yield Attempt(self._owner.any_node(), txn if request.ID % 2 else request, self._timeout_s)
             if not isinstance(reply, LeaseGrantResponse | TxnResponse):
@@ -138,6 +140,7 @@ class LeaseHolder:
         yield from self._owner.send_and_record(Attempt(self._owner.any_node(), action, self._timeout_s))
 
     def _keep_alive(self) -> Script:
+        """Run the renewer: keep renewing the current lease, and forget the lease once a reply says that it is gone."""
         while True:
             yield Sleep(self._next_renewal_delay_s())
             if self._renewer.stopping:
@@ -156,6 +159,7 @@ class LeaseHolder:
                 self._lease = 0
 
     def _next_renewal_delay_s(self) -> float:
+        """Draw the time until the next renewal. About half of the renewals aim at the moment of expiry."""
         rng = self._renewer.rng
         now = self._scheduler.now
         near_expiry = self._renewed_at + lifetime_ms(LEASE_TTL_S) / 1000 + rng.uniform(-0.005, 0.01)

@@ -63,9 +63,12 @@ class Watcher:
         self._latency_s = latency_s
         self._is_history_compacted = is_history_compacted
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
+        # The machine to which the current stream was opened, or 0 before the first `connect`.
         self._node = 0
         self._stream: WatchStream | None = None
+        # The events received so far of a response that the server has split into fragments.
         self._fragments: list[WatchEvent] = []
+        # Whether the server has canceled the current watch because of a compaction.
         self._canceled = False
 
     def connect(self) -> None:
@@ -103,6 +106,7 @@ class Watcher:
         self.connect()
 
     def _open(self, connection: int, server: WatchServer) -> None:
+        """Create the watch on `server`, unless the watcher has reconnected since it sent this request."""
         if connection != self._connection:
             return
 
@@ -117,6 +121,7 @@ class Watcher:
         stream.allow_next_delivery()  # flow control: lets the server send one more batch of responses
 
     def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
+        """Handle a batch of encoded responses, and then ask for the next batch, sometimes after a pause."""
         stream = self._stream
         if connection != self._connection or stream is None:
             return
@@ -128,6 +133,7 @@ class Watcher:
         self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.allow_next_delivery()))
 
     def _on_response(self, response: WatchResponse) -> None:
+        """Record a response's events, or the revisions lost to a compaction, and check the order of revisions."""
         if response.created or self._canceled:
             return
         if response.canceled:
@@ -152,6 +158,7 @@ class Watcher:
         self.events += events
 
     def _send(self, action: Callable[[WatchServer], None]) -> None:
+        """Run `action` on the current node's watch server after the network latency."""
         node = self._node
         self._scheduler.after(self._latency_s, lambda: self._machines[node].call_watch_server(action))
 

@@ -91,7 +91,7 @@ class ClusterService(Service):
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self.wait_for_read_index(replace(context, timeout_s=timeout_s))
-            self._check_policy(context)  # a denial must not be suppressed
+            self._check_policy(context)  # check again, in case the suppressed error was a denial
 
         if request.with_details:
             members = await self._detailed_members(context)
@@ -108,7 +108,7 @@ class ClusterService(Service):
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         if request.ID > NODE_ID_MAX:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_ID_MAX}")
-        members = await self._change(AddMember(address, request.isLearner, NodeId(request.ID)), context)
+        members = await self._change_and_list(AddMember(address, request.isLearner, NodeId(request.ID)), context)
         peer_url = f"{self._scheme}://{address}"
         added = next((member for member in members if peer_url in member.peerURLs), None)
         return self._fill_header(MemberAddResponse(member=added, members=members))
@@ -116,20 +116,20 @@ class ClusterService(Service):
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
         """Remove a member. Its node exits, after transferring leadership if it is the leader."""
         node_id = _parse_member_id(request.ID, context)
-        members = await self._change(RemoveMember(node_id), context)
+        members = await self._change_and_list(RemoveMember(node_id), context)
         return self._fill_header(MemberRemoveResponse(members=members))
 
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         node_id = _parse_member_id(request.ID, context)
-        members = await self._change(UpdateMember(node_id, address), context)
+        members = await self._change_and_list(UpdateMember(node_id, address), context)
         return self._fill_header(MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
         """Turn a learner that has caught up into a voter."""
         node_id = _parse_member_id(request.ID, context)
-        members = await self._change(PromoteMember(node_id), context)
+        members = await self._change_and_list(PromoteMember(node_id), context)
         return self._fill_header(MemberPromoteResponse(members=members))
 
     async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
@@ -142,7 +142,7 @@ class ClusterService(Service):
         outcome = await self._carry_out(RaiseVersion(newest_version), context)
         return UpgradeFinalizeResponse(cluster_version=outcome.configuration.version)
 
-    async def _change(self, change: Change, context: Context) -> list[Member]:
+    async def _change_and_list(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
         outcome = await self._carry_out(change, context)
         return self._members(outcome.configuration)
@@ -176,7 +176,7 @@ class ClusterService(Service):
                 # `ListMembers` changes nothing. It is sent like a change so that the leader answers it.
                 outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
 
-        members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
+        members = {member.ID: member for member in self._members(outcome.configuration, with_details=True)}
         for member in members.values():
             member.details.cluster_version = outcome.configuration.version
         for progress in outcome.progress:
@@ -189,17 +189,20 @@ class ClusterService(Service):
                 details.impairment = str(progress.impairment)
         return list(members.values())
 
-    def _members(self, configuration: ClusterConfiguration, *, with_roles: bool = False) -> list[Member]:
-        """Return the members as etcd's messages, in order of id. `with_roles` adds kvstore's `details` field."""
+    def _members(self, configuration: ClusterConfiguration, *, with_details: bool = False) -> list[Member]:
+        """Return the members as etcd's messages, in order of id. `with_details` adds kvstore's `details` field."""
         published = {member.node_id: member for member in self._backend.store.members.all()}
         members = []
         status = self._backend.status()
         for acceptor_id in sorted(configuration.members, key=node_id_of):
             role = _role(configuration, acceptor_id, status)
+            details = None
+            if with_details:
+                details = MemberDetails(role=role, is_connected=acceptor_id in status.connected)
             member = Member(
                 ID=node_id_of(acceptor_id),
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
-                details=MemberDetails(role=role, is_connected=acceptor_id in status.connected) if with_roles else None,
+                details=details,
             )
 
             address = configuration.addresses[acceptor_id]
@@ -211,7 +214,7 @@ class ClusterService(Service):
 
             attributes = published.get(member.ID)
             # A joining member is listed without a name, so that etcd's clients see it as unstarted.
-            shows_name = with_roles or role != MemberDetails.JOINING
+            shows_name = with_details or role != MemberDetails.JOINING
             if attributes is not None and shows_name:
                 member.name = attributes.name
                 member.clientURLs.extend(attributes.client_urls)

@@ -76,6 +76,8 @@ REFUSED: Final = _reason_by_flag(
 
 # The endings of the flags that can take a number.
 _NUMERIC_SUFFIXES: Final = ("-bytes", "-interval", "-duration", "-timeout", "-retention", "-ops", "-ttl")
+_NANOSECOND_SUFFIXES: Final = ("-notify-interval", "-duration")
+_SCIENTIFIC_NOTATION: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d\d?")
 _OFF: Final = ("", "0", "f", "false", "off")
 # A setting in a section of the configuration file corresponds to the flag with the section's prefix and the same name.
 _PREFIX_BY_SECTION: Final = {
@@ -138,9 +140,9 @@ def _flag_value(flag: str, value: object) -> str:
             return str(value).lower()
         case float() if value.is_integer():  # tools that convert through JSON write large integers with an exponent
             return _flag_value(flag, int(value))
-        case str() if flag.endswith(_NUMERIC_SUFFIXES) and re.fullmatch(r"\d+(\.\d+)?[eE]\+?\d\d?", value):
+        case str() if flag.endswith(_NUMERIC_SUFFIXES) and _SCIENTIFIC_NOTATION.fullmatch(value):
             return _flag_value(flag, float(value))  # PyYAML takes 8e9 and 1e+09 for text
-        case int() if flag.endswith(("-notify-interval", "-duration")):
+        case int() if flag.endswith(_NANOSECOND_SUFFIXES):
             return f"{value}ns" if value else ""  # Go writes durations as nanoseconds
         case list():
             return ",".join(map(str, value))

@@ -1,7 +1,6 @@
-"""The I/O actions (*steps*) that `Replica.run_loop_iteration` yields for its caller to perform, and client responses.
+"""The I/O actions (*steps*) that `Replica.run_loop_iteration` yields for its driver to perform.
 
-A retry session is *attached* to the node that serves its client. *Sessionless* writes come from clients that open none,
-such as etcdctl.
+One step, `Respond`, carries the responses to clients, which are also defined here.
 
 The classes that are created for every request are not frozen, because frozen dataclasses are much slower to create.
 """
@@ -62,7 +61,7 @@ class ReadLog:
 
 @dataclass(frozen=True, slots=True)
 class TruncateLog:
-    """Delete the slots below `first_slot`, without a sync. They are applied, and the resulting state is on disk."""
+    """Delete the slots below `first_slot`, without a sync. The state on disk already includes their effects."""
 
     first_slot: Slot
 
@@ -89,9 +88,30 @@ class StateQuarantined:
     alarm_decided: bool
 
 
+@dataclass(frozen=True, slots=True)
+class ReportLeadership:
+    """A notification that the leader, its ballot or this node's role has changed. It requires no action."""
+
+    change: LeadershipChanged
+
+
+@dataclass(frozen=True, slots=True)
+class MembershipChanged:
+    """Store `configuration` with the log, without a sync, and connect to its members.
+
+    A configuration holds the member list and the cluster version. Exit if this node was removed or replaced, or does
+    not support that version.
+    """
+
+    configuration: ClusterConfiguration
+
+
+# Responses to clients, and the step that delivers them
+
+
 @dataclass(slots=True)
 class WriteApplied:
-    """A sessionless write was applied on this node.
+    """This node applied a write from a client that opens no session, such as etcdctl.
 
     `result` may be a `Rejection`. If its `outcome_unknown` is set, an earlier copy of the write may have succeeded.
     """
@@ -125,7 +145,7 @@ class SessionReady:
 
 @dataclass(slots=True)
 class SessionResults:
-    """The (sequence, result) pairs of an attached session's writes that were applied on this node."""
+    """The (sequence, result) pairs of newly applied writes, for a session whose client this node serves."""
 
     session: int
     results: Sequence[tuple[int, Result]]
@@ -147,24 +167,6 @@ class Respond:
     """Deliver these responses to clients, in order."""
 
     responses: Sequence[ClientResponse]
-
-
-@dataclass(frozen=True, slots=True)
-class ReportLeadership:
-    """A notification that the leader, its ballot or this node's role has changed. It requires no action."""
-
-    change: LeadershipChanged
-
-
-@dataclass(frozen=True, slots=True)
-class MembershipChanged:
-    """Store `configuration` with the log, without a sync, and connect to its members.
-
-    A configuration holds the member list and the cluster version. Exit if this node was removed or replaced, or does
-    not support that version.
-    """
-
-    configuration: ClusterConfiguration
 
 
 # The steps that an ordinary client request does not need.

@@ -1,7 +1,8 @@
 """Opens the client port of a starting node.
 
 `Server.start` opens the port before the node joins its cluster, so that health probes such as `/readyz` get an answer
-however long the start takes. Until the last step of the start, client calls are refused with the current step.
+however long the start takes. Until the last step of the start, client calls are refused with an error that names
+the current step.
 """
 
 from collections.abc import AsyncIterator
@@ -66,7 +67,7 @@ async def open_client_port(
         metrics.register(collector)
 
     frontend = Frontend(
-        {},
+        methods={},
         metrics=metrics,
         request_metrics=request_metrics,
         request_bytes_max=config.request_bytes_max,

@@ -89,6 +89,9 @@ _ELECTION_GRACE_TIMEOUTS = 3
 class Node(ClientRequests):
     """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which documents the methods.
 
+    The base class submits client requests to the replica, and delivers the responses. It also holds the means to wake
+    the loop: `has_work`, `_wakeup` and `_wake_loop`. The loop itself is `_run_iterations`.
+
     Args:
         replica: The recovered replica.
         log: The replica's acceptor log.
@@ -172,6 +175,8 @@ class Node(ClientRequests):
         self.health_listeners = Listeners()
         self.progress_listeners = Listeners()  # notified when a leader applies slots, or a large message makes progress
         self._apply_listeners.add(self._notify_progress)
+
+        # Tests can inject faults at these failpoints.
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
 
@@ -268,6 +273,14 @@ class Node(ClientRequests):
         """Return the cluster version in effect."""
         return self.replica.cluster_version
 
+    def lease_remaining_s(self, lease_id: int) -> int:
+        """Return the whole seconds that are left of an existing lease's TTL."""
+        return self.replica.lease_remaining_s(lease_id, monotonic_clock())
+
+    def time_ms(self) -> int:
+        """Return the cluster's Unix time."""
+        return self.replica.time_ms()
+
     def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each leadership change. Return a function that unsubscribes."""
         return self._leader_listeners.add(callback)
@@ -287,7 +300,8 @@ class Node(ClientRequests):
         previous_health = self.health
         health = self.replica.health.status
         self.health = health
-        if health == previous_health._replace(reason=health.reason):  # at most the wording of the reason has changed
+        is_same_except_for_reason = health == previous_health._replace(reason=health.reason)
+        if is_same_except_for_reason:
             return
 
         self._follow_health()
@@ -377,23 +391,12 @@ class Node(ClientRequests):
                 raise Quarantined from error
             raise SnapshotFailed(str(error)) from error
 
-    def lease_remaining_s(self, lease_id: int) -> int:
-        """Return the whole seconds that are left of an existing lease's TTL."""
-        return self.replica.lease_remaining_s(lease_id, monotonic_clock())
-
-    def time_ms(self) -> int:
-        """Return the cluster's Unix time."""
-        return self.replica.time_ms()
+    # Reading the log
 
     async def read_log(self, first_slot: int) -> LogReadResponse:
         """Return a page of applied slots from `first_slot` on."""
         store = self.replica.store
-        while True:
-            await between_iterations(self.post, lambda _now: None)
-            if self.replica.is_quarantined:
-                raise Quarantined
-            if store.phase is not Phase.IN_SLOT:
-                break
+        await self._wait_for_slot_boundary()
 
         response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
         response.header.revision = store.revision
@@ -408,11 +411,20 @@ class Node(ClientRequests):
                 case LogRead() as read:
                     entries = await self.read_decided(read.start, read.end, read.bytes_max)
                     response.is_truncated = not entries and first_slot < self.replica.status().first_slot
-                case _:
+                case _:  # a `SnapshotOffer`: the slot is no longer in the log
                     entries = ()
                     response.is_truncated = True
             response.values.extend(encode_value(entry.value) for entry in entries)
         return response
+
+    async def _wait_for_slot_boundary(self) -> None:
+        """Wait until no slot is partly applied. Raise `Quarantined` if the state is corrupt."""
+        while True:
+            await between_iterations(self.post, lambda _now: None)  # only waits for the next iteration
+            if self.replica.is_quarantined:
+                raise Quarantined
+            if self.replica.store.phase is not Phase.IN_SLOT:
+                return
 
     async def read_decided(self, start: Slot, end: Slot, bytes_max: int) -> _Entries:
         """Call `AcceptorLog.read_decided` once the log is not being synced, and return the entries."""
@@ -428,11 +440,6 @@ class Node(ClientRequests):
             return await entries
         finally:
             self.replica.log_queue.cancel_read(entries)  # otherwise cancelled reads would pile up during a stall
-
-    def post(self, action: Callable[[float], None]) -> None:
-        """Call `action` with the current time before the next iteration."""
-        self._inbox.append(action)
-        self._wake_loop()
 
     # Quarantine
 
@@ -513,7 +520,7 @@ class Node(ClientRequests):
                         self._deliver_to_clients(step.responses)
                         await asyncio.sleep(0)
                     case _:
-                        self._perform(step)
+                        self._perform_rare_step(step)
 
             if now >= thrifty.deadline:
                 self._send(())  # only the messages that were delayed
@@ -532,6 +539,11 @@ class Node(ClientRequests):
         if self._awaits_promotion and not self.status().is_learner:
             self._awaits_promotion = False
             logger.info("promoted to voter")
+
+    def post(self, action: Callable[[float], None]) -> None:
+        """Call `action` with the current time before the next iteration."""
+        self._inbox.append(action)
+        self._wake_loop()
 
     def stop(self) -> None:
         """Make `run` return after the current iteration."""
@@ -585,7 +597,9 @@ class Node(ClientRequests):
             if self._request_count == previous_count or self._request_count >= limit:
                 return
 
-    def _perform(self, step: RareStep) -> None:
+    # Performing steps
+
+    def _perform_rare_step(self, step: RareStep) -> None:
         """Perform one of the infrequent steps. `_run_iterations` performs the frequent steps itself."""
         match step:
             case ReadLog(start, end, bytes_max, deliver):

@@ -39,7 +39,7 @@ class NodeTls(Collector):
         self.client = self._load_client_credentials()
         self.peer = self._load_peer_credentials()
         ports = {"client": self.client, "peer": self.peer}
-        self._by_port = {port: tls for port, tls in ports.items() if tls}  # only the ports that use TLS
+        self._by_port = {port: credentials for port, credentials in ports.items() if credentials}  # only ports with TLS
 
     def _load_client_credentials(self) -> TlsCredentials | None:
         if self._config.client_tls is None:
@@ -68,10 +68,10 @@ class NodeTls(Collector):
 
     async def watch(self) -> None:
         """Reload changed files, and warn of expiring certificates and of unauthenticated peers, until cancelled."""
-        watchers = [tls.watch() for tls in self._by_port.values()]
-        await asyncio.gather(*watchers, self._warn_while_optional())
+        watchers = [credentials.watch() for credentials in self._by_port.values()]
+        await asyncio.gather(*watchers, self._warn_of_plaintext_peers())
 
-    async def _warn_while_optional(self) -> None:
+    async def _warn_of_plaintext_peers(self) -> None:
         """Warn periodically for as long as the peer port accepts plaintext connections as well as TLS."""
         while self.peer and self.peer.config.accepts_plaintext:
             logger.warning("peers are not authenticated until this node runs with --peer-tls-mode require")
@@ -91,13 +91,13 @@ class NodeTls(Collector):
             "kvstore_tls_handshake_failures_total", "Incoming TLS handshakes that failed.", labels=["port"]
         )
 
-        for port, tls in self._by_port.items():
-            expiry.add_metric([port, "node"], tls.current.certificate.not_after.timestamp())
-            if authorities := tls.current.intermediates + tls.current.authorities:
+        for port, credentials in self._by_port.items():
+            expiry.add_metric([port, "node"], credentials.current.certificate.not_after.timestamp())
+            if authorities := credentials.current.intermediates + credentials.current.authorities:
                 first_expiry = min(authority.not_after for authority in authorities)
                 expiry.add_metric([port, "ca"], first_expiry.timestamp())
-            reload_failed.add_metric([port], tls.reload_error is not None)
-            failures.add_metric([port], tls.handshake_failures)
+            reload_failed.add_metric([port], credentials.reload_error is not None)
+            failures.add_metric([port], credentials.handshake_failures)
         yield from (expiry, reload_failed, failures)
 
     def _check_advertised_hosts(self, certificate: Certificate) -> str | None:

@@ -139,25 +139,24 @@ class Simulation:
         return self.config.await_lease_expiry and bool(self.world.state_checker.leases.active)
 
     def _check_deadlines(self) -> None:
-        """Check the deadlines for recovery and lease expiry.
-
-        The cluster must recover within the recovery timeout after healing. Some runs then wait for the leases to
-        expire. The deadline for the expiry counts from the recovery or from the latest election, whichever is later.
-        (`LeaseChecker` checks how much an election may delay an expiry.) After that deadline, the cluster has another
-        recovery timeout in which to satisfy `_has_recovered` again.
-        """
-        config = self.config.world
+        """Fail if the cluster takes too long to recover, or its leases take too long to expire."""
         next_event_at = self.world.scheduler.next_at
-        recovery_starts_at = self._faults_end_at
-        if self._recovery_s is not None:
-            idle_since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
-            leases_deadline = idle_since + config.lease_expiry_timeout_s(LEASE_TTL_S)
-            recovery_starts_at = leases_deadline
+        if self._recovery_s is None:
+            recovery_starts_at = self._faults_end_at
+        else:
+            # The cluster has recovered, and the run waits for the leases to expire. Each election restarts that wait.
+            # `LeaseChecker` checks how much an election may delay an expiry.
+            recovered_at = self._healed_at + self._recovery_s
+            idle_since = max(recovered_at, *self._elected_at.values())
+            leases_deadline = idle_since + self.config.world.lease_expiry_timeout_s(LEASE_TTL_S)
             active = self.world.state_checker.leases.active
             if active and next_event_at > leases_deadline:
                 self.world.invariant_tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {idle_since:.6f} s"
                 )
+            # The cluster then has another recovery timeout in which to satisfy `_has_recovered` again.
+            recovery_starts_at = leases_deadline
+
         if next_event_at > recovery_starts_at + self._recovery_timeout_s:
             self.world.invariant_tracker.fail("Liveness", self._describe_stall())
 
@@ -165,15 +164,15 @@ class Simulation:
         assert self._recovery_s is not None, "the run has not ended"
         counts = dict(self.trace.counts)
         workers = [client for client in self.world.clients if client not in self._probe_clients.values()]
+        serializable_reads = len(self.world.serializable_reads)  # these are not in the history
         return Report(
             seed=self.seed,
             nodes=self.config.world.nodes,
             healed_nodes=self.healed_nodes,
             events=sum(counts.get(name, 0) for name in ("MessageDelivered", "LogWritePersisted", "TimerFired")),
             event_counts=counts,
-            operations=len(self.world.recorder.history().operations) + len(self.world.serializable_reads),
-            completed_operations=sum(client.completed_operations for client in workers)
-            + len(self.world.serializable_reads),
+            operations=len(self.world.recorder.history().operations) + serializable_reads,
+            completed_operations=sum(client.completed_operations for client in workers) + serializable_reads,
             decided_slots=self.world.consensus_checker.decided_end,
             leader_changes=max(0, len(self._elected_at) - 1),
             faults=self.nemesis.fired,
@@ -191,6 +190,14 @@ class Simulation:
         self.nemesis.start()
 
         timeout_s = self.config.world.election_timeout_s
+        self._start_workers(timeout_s)
+        self._start_lease_holders(timeout_s)
+        if self.config.uses_auth:
+            self._start_access_control(timeout_s)
+        self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))
+        self._start_watcher("watcher2", KEY_PREFIX + b"0", range_end=b"")
+
+    def _start_workers(self, timeout_s: float) -> None:
         for number in range(1, self.config.clients - self.config.lease_holders + 1):
             client = self.world.add_client(f"client{number}")
             self._workers.append(client)
@@ -203,6 +210,7 @@ class Simulation:
             )
             client.run(worker.script())
 
+    def _start_lease_holders(self, timeout_s: float) -> None:
         for number in range(1, self.config.lease_holders + 1):
             holder = LeaseHolder(
                 number,
@@ -214,11 +222,6 @@ class Simulation:
             )
             self._workers += holder.clients
             holder.run()
-
-        if self.config.uses_auth:
-            self._start_access_control(timeout_s)
-        self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))
-        self._start_watcher("watcher2", KEY_PREFIX + b"0", range_end=b"")
 
     def _start_access_control(self, timeout_s: float) -> None:
         operator = self.world.add_client("operator")

@@ -52,9 +52,13 @@ class LeaseClock:
     The interval counts only if it began after all batches in earlier slots were proposed. The counted intervals then
     follow each other without overlap, so between two batches the clock gains at most the time between their proposals.
 
-    That condition holds for the batches below the slot `Origin.decided_end`, as the proposer attests. It also holds for
-    the batches of the proposer's own ballot. Any other earlier batch may come from a rival leader that was active at
-    the same time. If there is such a batch, the interval is not counted.
+    Two kinds of earlier batch are known to have been proposed before the interval began:
+
+    - The batches below the slot `Origin.decided_end`, as the proposer attests.
+    - The batches of the proposer's own ballot.
+
+    Any other earlier batch may come from a rival leader that was active at the same time. If there is such a batch, the
+    interval is not counted.
 
     Attributes:
         now_ms: The current time on this clock.
@@ -103,7 +107,9 @@ def lifetime_ms(ttl_s: int) -> int:
 
     The rates of two clocks differ by up to 10 % while NTP slews one clock. Slewing moves a clock by at most a second.
     """
-    return ttl_s * 1000 + min(ttl_s * 1000 // 9 + 2, 1000)  # 2 ms for rounding
+    drift_ms = ttl_s * 1000 // 9  # while the slower clock counts 9 ms, the faster clock gains 1 ms
+    margin_ms = min(drift_ms + 2, 1000)  # 2 ms for rounding
+    return ttl_s * 1000 + margin_ms
 
 
 def _tick_ms(left_ms: int) -> int:
@@ -116,12 +122,15 @@ def _tick_ms(left_ms: int) -> int:
 
 def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
     """Give every lease its full TTL again. No store may be using the database."""
-    rows = [(id_, ttl_s, clock_ms + lifetime_ms(abs(ttl_s))) for id_, ttl_s, _ in LEASES.read(connection)]
+    rows = []
+    for lease_id, signed_ttl_s, _ in LEASES.read(connection):
+        expires_at_ms = clock_ms + lifetime_ms(abs(signed_ttl_s))
+        rows.append((lease_id, signed_ttl_s, expires_at_ms))
     LEASES.write(connection, rows)
 
 
 class Leases:
-    """A read-only view of the leases.
+    """Looks up and lists leases. Only the subclass `LeaseTable` grants, renews and removes them.
 
     Attributes:
         earliest_expiry_ms: A lower bound on the deadlines of all leases. Each call of `due` makes the bound exact.
@@ -139,14 +148,16 @@ class Leases:
     @property
     def tick_ms(self) -> int:
         """How long an idle leader may wait before it advances the clock."""
-        return _tick_ms(self.earliest_expiry_ms - self.clock.now_ms if self.count else 0)
+        left_ms = self.earliest_expiry_ms - self.clock.now_ms if self.count else 0
+        return _tick_ms(left_ms)
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
-        return [Lease(id_, abs(ttl_s)) for id_, ttl_s, _ in self._read("ORDER BY id")]
+        return [Lease(id_, abs(signed_ttl_s)) for id_, signed_ttl_s, _ in self._read("ORDER BY id")]
 
     def ids_by_expiry(self) -> Resumable[Iterator[int]]:
         """List the leases' ids in order of expiry. A lease that is granted or ends meanwhile may be left out."""
+        # Each step reads one page and sorts it by expiry. The sorted pages are merged at the end.
         pages: list[Iterator[tuple[int, int]]] = []
         rows = list(self._read("ORDER BY id LIMIT ?", PAGE_LEASES))  # by id, which a renewal does not change
         while rows:
@@ -185,9 +196,9 @@ class Leases:
         assert row is not None, f"lease {lease_id} does not exist"
 
         tick_ms = _tick_ms(row.expires_at_ms - self.clock.now_ms)
-        pending_ms = int(min(max(TICK_MS, since_batch_ms), tick_ms))
+        clock_lag_ms = int(min(max(TICK_MS, since_batch_ms), tick_ms))
         renewed_at_ms = row.expires_at_ms - lifetime_ms(row.ttl_s)
-        age_ms = self.clock.now_ms + pending_ms - renewed_at_ms
+        age_ms = self.clock.now_ms + clock_lag_ms - renewed_at_ms
         return max(0, (row.ttl_s * 1000 - age_ms) // 1000)
 
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:

@@ -44,7 +44,10 @@ def kv_cluster_class() -> "type[TestCluster]":
 
 @pytest.fixture(autouse=True)
 def _kv_cluster_first(request: pytest.FixtureRequest) -> None:
-    """Start `kv_cluster` before a test's other fixtures and stop it after them, since they may call `Client()` too."""
+    """Start `kv_cluster` before a test's other fixtures and stop it after them.
+
+    Those fixtures may call `Client()`, which finds the cluster through the `KV_*` variables that `kv_cluster` sets.
+    """
     if "kv_cluster" in request.fixturenames:
         request.getfixturevalue("kv_cluster")
 
@@ -63,7 +66,7 @@ def kv_cluster(
     has_positional_arguments = marker is not None and bool(marker.args)
     if has_positional_arguments or not isinstance(options.get("nodes", 3), int):
         raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
-    with kv_cluster_class(tmp_path / "kv-cluster", **options) as cluster, _exported(cluster):
+    with kv_cluster_class(tmp_path / "kv-cluster", **options) as cluster, _client_environment(cluster):
         yield cluster
 
 
@@ -82,7 +85,7 @@ def kv_cluster_session(
     tmp_path_factory: pytest.TempPathFactory, kv_cluster_class: "type[TestCluster]"
 ) -> "Iterator[TestCluster]":
     """Start one cluster of three nodes for all tests. Its data and its faults carry over from test to test."""
-    with kv_cluster_class(tmp_path_factory.mktemp("kv-cluster")) as cluster, _exported(cluster):
+    with kv_cluster_class(tmp_path_factory.mktemp("kv-cluster")) as cluster, _client_environment(cluster):
         yield cluster
 
 
@@ -94,7 +97,7 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
 
 
 @contextmanager
-def _exported(cluster: "TestCluster") -> Iterator[None]:
+def _client_environment(cluster: "TestCluster") -> Iterator[None]:
     """Replace the developer's `KV_*` variables, which may name a real cluster, with the variables of `cluster`."""
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("KV_")]:

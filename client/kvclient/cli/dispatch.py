@@ -44,13 +44,14 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
     words = iter(arguments)
     for word in words:
         is_option = word.startswith("-") and word != "-"
-        if word == "--" or (not is_option and _is_program(command, position)):
+        names_program = not is_option and _is_program(command, position)
+        if word == "--" or names_program:
             rest = list(words)
             _check_arguments_before_program(command, position, rest)
             other_words += [word, *rest]
         elif is_option:
             flag = word.partition("=")[0] if word.startswith("--") else word[:2]
-            owner = next((candidate for candidate in (command, root) if _takes_value(candidate, flag)), None)
+            owner = _command_with_value_option(flag, innermost=command, root=root)
             needs_value = owner is not None and word == flag  # not for `--flag=value` or `-ovalue`
             value = list(islice(words, 1)) if needs_value else []
             if owner is root and needs_value and not value:
@@ -66,6 +67,15 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
             else:
                 position += 1
     return global_options + other_words
+
+
+def _command_with_value_option(flag: str, *, innermost: click.Command, root: click.Group) -> click.Command | None:
+    """Return the command for which `flag` is an option with a value, or None. `innermost` takes precedence."""
+    if _takes_value(innermost, flag):
+        return innermost
+    if _takes_value(root, flag):
+        return root
+    return None
 
 
 def _takes_value(command: click.Command, flag: str) -> bool:
@@ -87,6 +97,7 @@ def _check_arguments_before_program(command: click.Command, position: int, rest:
     if "command" not in names or position == 0:  # `--` before all arguments only protects those that begin with a dash
         return
     missing_names = names[: names.index("command")]
+    # In `elect NAME -- -1`, the `--` does not announce a program. It keeps the VALUE -1 from being read as an option.
     escapes_a_dash = any(word.startswith("-") for word in rest[: len(missing_names)])
     if missing_names and rest and not escapes_a_dash:
         raise click.UsageError(

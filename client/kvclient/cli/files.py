@@ -1,4 +1,4 @@
-"""Opens the files of `kv-client import` and `export`. A failed export leaves no partly written file."""
+"""Opens the files of `kv-client import` and `export`. An export is written in full before it replaces a file."""
 
 import errno
 import os
@@ -57,8 +57,12 @@ def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
         return
     target = Path(os.path.realpath(path))
     try:
-        with open(path, "wb") if _is_stream(path) else _replacing(target, keep_mode=keep_mode) as output:
-            yield output
+        if _is_stream(path):
+            with open(path, "wb") as stream:
+                yield stream
+        else:
+            with _replacing(target, keep_mode=keep_mode) as output:
+                yield output
     except OSError as error:
         fail(ExitCode.FAILED, f"cannot write {path}: {error.strerror}")
 
@@ -66,17 +70,17 @@ def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
 @contextmanager
 def _replacing(path: Path, *, keep_mode: bool) -> Iterator[IO[bytes]]:
     """Yield a temporary file, and then rename it to `path`, or copy it there if the directory is not writable."""
-    is_beside_path = os.access(path.parent, os.W_OK) or not path.exists()
-    descriptor, name = tempfile.mkstemp(dir=path.parent if is_beside_path else None, prefix=".kv-export-")
+    uses_rename = os.access(path.parent, os.W_OK) or not path.exists()
+    descriptor, name = tempfile.mkstemp(dir=path.parent if uses_rename else None, prefix=".kv-export-")
     temporary = Path(name)  # only its owner can read it
     try:
         with open(descriptor, "wb") as output:
             yield output
             output.flush()
-            if is_beside_path:
+            if uses_rename:
                 _copy_permissions(path, descriptor, keep_mode=keep_mode)
             os.fsync(descriptor)
-        if is_beside_path:
+        if uses_rename:
             _move(temporary, path)
         else:
             _overwrite(temporary, path)

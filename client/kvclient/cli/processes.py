@@ -35,7 +35,8 @@ from kvclient.cli.supervisor import Event
 
 _GRACE_S: Final = 30.0  # between SIGTERM and SIGKILL while the lease is healthy; Kubernetes has the same default
 
-# If the lease is running out: SIGTERM, then the *notice* period, SIGKILL, a safety *margin*, and the earliest expiry.
+# If the lease is running out, the command is stopped on this schedule:
+#     SIGTERM --notice--> SIGKILL --margin--> the earliest time at which the lease can expire
 _NOTICE_SHARE: Final = 0.1  # of the TTL
 _NOTICE_MAX_S: Final = 5.0
 _MARGIN_SHARE: Final = 0.05  # of the TTL
@@ -92,7 +93,10 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
         finally:
             _stop(child)
         raise
-    return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
+    if child.returncode < 0:
+        signal_number = -child.returncode
+        return SIGNAL_EXIT_BASE + signal_number
+    return child.returncode
 
 
 def _stop(child: subprocess.Popen[bytes] | None) -> None:
@@ -119,7 +123,7 @@ def _reporting_failure_to_start(command: Sequence[bytes]) -> Iterator[None]:
 
 
 @contextmanager
-def _handling(signal_numbers: Iterable[int], handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
+def _signal_handler(signal_numbers: Iterable[int], handler: Callable[..., object] | signal.Handlers) -> Iterator[None]:
     """Install `handler` for these signals within the block."""
     with ExitStack() as stack:
         for number in signal_numbers:
@@ -136,7 +140,7 @@ def _unless_ignored(signal_numbers: Iterable[int]) -> list[int]:
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
     """Raise `Interrupted` on SIGTERM and SIGHUP within the block, so that commands are stopped and locks released."""
-    with _handling(_unless_ignored(_TERMINATIONS), raise_interrupted):
+    with _signal_handler(_unless_ignored(_TERMINATIONS), raise_interrupted):
         yield
 
 
@@ -149,9 +153,13 @@ class _StopSchedule:
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
-        """Return the time on `clock` for SIGTERM. Renewals postpone it. Once the holder is lost, SIGTERM is due."""
+        """Return when to send SIGTERM, as a time on `clock`.
+
+        Each renewal of the lease postpones that time. Once the holder is lost, the time is now or in the past.
+        """
         if held_until := self._holder._held_until():
-            self._stop_at = held_until - _MARGIN_SHARE * self._holder._ttl_s - self.notice_s
+            kill_at = held_until - _MARGIN_SHARE * self._holder._ttl_s
+            self._stop_at = kill_at - self.notice_s
         else:
             self._stop_at = min(self._stop_at, clock())
         return self._stop_at
@@ -201,7 +209,7 @@ def run_while_held(
     else:
         run = _run_directly
         forwarded = _TERMINATIONS | _KEYSTROKES | _signals("SIGUSR1", "SIGUSR2")
-    with _catching(_unless_ignored(forwarded)) as signals:
+    with _signal_socket(_unless_ignored(forwarded)) as signals:
         with _reporting_failure_to_start(command):
             code = run(command, _child_environment(environment), _StopSchedule(holder), signals, on_ending)
         if code is not None:
@@ -238,14 +246,14 @@ def _signal_mask(*, blocked: Iterable[int]) -> Iterator[Iterable[int]]:
 
 
 @contextmanager
-def _catching(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
+def _signal_socket(signal_numbers: Iterable[int]) -> Iterator[socket.socket]:
     """Catch these signals within the block, and yield a socket that receives each signal's number as one byte."""
     with ExitStack() as stack:
         receiver, sender = map(stack.enter_context, socket.socketpair())
         sender.setblocking(False)
         previous_fd = signal.set_wakeup_fd(sender.fileno(), warn_on_full_buffer=False)
         stack.callback(signal.set_wakeup_fd, previous_fd)
-        with _handling(signal_numbers, lambda *_: None):
+        with _signal_handler(signal_numbers, lambda *_: None):
             yield receiver
 
 
@@ -275,7 +283,10 @@ class _SupervisorLink:
                 self.channel.send(supervisor.SIGNAL.pack(number, was_sent_to_group))
 
     def send_end_of_signals(self) -> None:
-        """Answer `Event.FIRST_ENDED`. The answer travels like a signal, so that it arrives after earlier signals."""
+        """Tell the supervisor that all signals so far have been forwarded, in answer to `Event.FIRST_ENDED`.
+
+        The message takes the same route as those signals, so that it does not overtake them.
+        """
         self.forward_signal(supervisor.END_OF_SIGNALS)
 
     def receive_report(self) -> tuple[Event, int, str]:
@@ -303,19 +314,19 @@ def _run_supervised(
     Returns:
         The exit code as `run_while_held` defines it, or None if `schedule` stopped the command.
     """
-    # The supervisor starts before `_handling`, so that it inherits which signals are ignored. Ignored signals are then
-    # forwarded too, because the command may install handlers for them.
+    # The supervisor starts before `_signal_handler`, so that it inherits which signals are ignored. Ignored signals are
+    # then forwarded too, because the command may install handlers for them.
     with (
         _start_supervisor(command, variables, schedule.notice_s) as link,
-        _handling(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
+        _signal_handler(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
         _signal_mask(blocked=()),
     ):
         inputs = select.poll()
         inputs.register(link.channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
-        has_first_ended = False
+        has_first_process_ended = False
         stop_signal: int | None = None  # the first request to stop
-        was_wait_interrupted = False  # whether that request came while only background processes were left
+        was_background_work_stopped = False  # whether that request came while only background processes were left
         while True:
             link.set_deadline(schedule.stop_at())
 
@@ -326,7 +337,7 @@ def _run_supervised(
                     on_ending()
                 if stop_signal is None and number in supervisor.STOP_SIGNALS:
                     stop_signal = number
-                    was_wait_interrupted = has_first_ended
+                    was_background_work_stopped = has_first_process_ended
                 link.forward_signal(number)
 
             if link.channel.fileno() not in ready:
@@ -334,7 +345,7 @@ def _run_supervised(
             event, value, text = link.receive_report()
             match event:
                 case Event.EXITED:
-                    if value == 0 and stop_signal is not None and was_wait_interrupted:
+                    if value == 0 and stop_signal is not None and was_background_work_stopped:
                         return -stop_signal  # the first process succeeded, but its background work did not finish
                     return value
                 case Event.CUT_SHORT:
@@ -342,7 +353,7 @@ def _run_supervised(
                 case Event.NOT_STARTED:
                     raise OSError(value, os.strerror(value))
                 case Event.FIRST_ENDED:
-                    has_first_ended = True
+                    has_first_process_ended = True
                     on_ending()
                     link.send_end_of_signals()
                 case Event.WARNING:

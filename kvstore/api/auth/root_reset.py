@@ -54,15 +54,7 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
         return
     while True:
         try:
-            await backend.wait_for_read_index()
-            if ROOT in backend.store.auth.users:
-                command = AuthCommand(reset_root_password=password_hash)
-                # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.
-                await backend.write(Entry(auth=command, principal=INTERNAL_PRINCIPAL))
-                audit.record(event="admin", method="ResetRootPassword", outcome="ok")
-                logger.warning("reset the root password")
-            else:
-                logger.warning("no root password to reset: there is no root user, and authentication is disabled")
+            await _set_root_password(password_hash, backend, audit)
             break
         except ApiError:
             task = asyncio.current_task()
@@ -70,3 +62,16 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
                 raise  # `Backend.write` turns a cancellation into an ApiError, which must not be retried
             await asyncio.sleep(_RETRY_S)
     path.unlink(missing_ok=True)
+
+
+async def _set_root_password(password_hash: str, backend: Backend, audit: AuditLog) -> None:
+    """Make one attempt to replicate the password. Raise `ApiError` if it fails."""
+    await backend.wait_for_read_index()
+    if ROOT in backend.store.auth.users:
+        command = AuthCommand(reset_root_password=password_hash)
+        # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.
+        await backend.write(Entry(auth=command, principal=INTERNAL_PRINCIPAL))
+        audit.record(event="admin", method="ResetRootPassword", outcome="ok")
+        logger.warning("reset the root password")
+    else:
+        logger.warning("no root password to reset: there is no root user, and authentication is disabled")

@@ -59,7 +59,7 @@ async def between_iterations(post: Post, function: Callable[[float], T]) -> T:
 
 
 class _Timeout:
-    """Calls a function once `restart` has not been called for `delay_s`."""
+    """A timer that calls `on_expiry` after `delay_s`. Each `restart` begins the delay again."""
 
     def __init__(self, delay_s: float, on_expiry: Callable[[], None]) -> None:
         self._delay_s = delay_s
@@ -113,38 +113,39 @@ class SnapshotSender:
         """
         replica = self._replica
         store = self._store
+        is_for_peer = request is not None
         # A token that identifies this transfer as the owner of its pause and its pin.
         transfer = object()
         await self._wait_until_ready()
 
-        version = store.history_version
+        version_at_start = store.history_version
         end = Slot(store.applied_end)
         allowance_bytes = self._room_bytes() // 2
         size_bytes_max = store.used_pages_bytes() + allowance_bytes
         gc_timeout = _Timeout(_GC_PAUSE_S, partial(store.resume_garbage_collection, transfer))
         log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))
 
-        def hold() -> None:
+        def retain_needed_data() -> None:
             """Start or extend the pause of garbage collection and, for a peer, the pin on the log."""
-            if store.history_version == version:  # otherwise the transfer fails at its next frame
+            if store.history_version == version_at_start:  # otherwise the transfer fails at its next frame
                 store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
             gc_timeout.restart()
-            if request is not None:
+            if is_for_peer:
                 # The limit counts the bytes of values, which may take twice as much space on disk.
                 replica.log_retention.pin(transfer, end, extra_bytes_max=allowance_bytes // 2)
                 log_timeout.restart()
 
-        hold()
-        may_be_resumed = request is not None
+        retain_needed_data()
+        may_be_resumed = is_for_peer
         try:
             async with aclosing(self._read_frames(request)) as frames:
                 async for frame in frames:
-                    if request is not None and replica.status().first_slot > end:
+                    if is_for_peer and replica.status().first_slot > end:
                         # The peer keeps the rows that it has, and asks for the rest of a newer snapshot.
                         raise SnapshotTransferError(f"the log no longer continues this snapshot at index {end}")
                     yield frame.header()
                     for start in range(0, len(frame.payload), _CHUNK_BYTES):
-                        hold()
+                        retain_needed_data()
                         yield frame.payload[start : start + _CHUNK_BYTES]
             may_be_resumed = False
         finally:
@@ -155,7 +156,7 @@ class SnapshotSender:
         """Wait until no slot is partly applied, and garbage collection is either not urgent or already paused."""
         store = self._store
         while True:
-            await between_iterations(self._post, lambda _now: None)
+            await between_iterations(self._post, lambda _now: None)  # only waits for the next iteration
             if self._replica.is_quarantined:
                 raise SnapshotTransferError(_CORRUPT)
             if store.phase is Phase.IN_SLOT:
@@ -166,7 +167,7 @@ class SnapshotSender:
 
     @property
     def _history_version(self) -> str:
-        """A name for this node's history rows. A transfer can continue only while the name stays the same."""
+        """The store's history version, prefixed with this run's name. A transfer cannot continue once it changes."""
         return "{}/{}.{}".format(self._name, *self._store.history_version)
 
     async def _read_frames(self, request: pb.SnapshotRequest | None) -> AsyncGenerator[Frame, None]:

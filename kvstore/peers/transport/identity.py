@@ -1,13 +1,19 @@
 """Matches a verified peer certificate with the member that its holder claims to be.
 
 A certificate from `kv-admin certs` names its node id. Any other certificate must match the host of the member's peer
-address. That address comes from this node's own member list or flags, never from the message being checked.
+address, which this node takes from its own member list or flags.
 
 A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers.
-A certificate *proves* that its holder is a node if it contains a node id, or a name that `--peer-cert-allowed-cn` or
-`--peer-cert-allowed-hostname` lists. Only with such proof may a caller claim an id that is not in the member list, or
-replace a member from another host. Otherwise an administrator must add the member first. A node that has missed the
-addition refuses the new member until the updated list arrives from another member.
+A certificate *proves* that its holder is a node if it contains either of these:
+
+- A node id.
+- A name that is listed in `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname`.
+
+A caller with such proof may claim an id that is not in the member list, or replace a member from another host. In
+those two cases, this node relies on the address that the caller states.
+
+A caller without proof must first be added by an administrator. A node that has missed the addition refuses the caller
+until another member sends the updated list.
 
 Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
 
@@ -104,14 +110,15 @@ class PeerCertificateChecker:
             return problem
 
         assert self._configuration is not None, "only members serve Join"
-        if not self._proves_holder_is_node(certificate):
-            if join.node_id not in self._listed_addresses:
-                return (
-                    f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
-                    f"first run 'kv-client member add --id {join.node_id} {join.address}' as root"
-                )
-        elif join.replace and join.storage_id not in self._configuration.storage_ids.values():
-            return None  # a replacement may run on another host; the leader admits it only if the old node is down
+        if self._proves_holder_is_node(certificate):
+            is_new_replacement = join.replace and join.storage_id not in self._configuration.storage_ids.values()
+            if is_new_replacement:
+                return None  # it may run on another host; the leader admits it only if the old node is down
+        elif join.node_id not in self._listed_addresses:
+            return (
+                f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
+                f"first run 'kv-client member add --id {join.node_id} {join.address}' as root"
+            )
         return self.check_member(certificate, join.node_id, claimed_address=join.address)
 
     def _proves_holder_is_node(self, certificate: Certificate) -> bool:

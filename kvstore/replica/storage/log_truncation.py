@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from kvstore.paxos.types import Slot
 
-_SEGMENTS = 32  # approximate number of segments in a full log
+_SEGMENTS_PER_LOG = 32  # approximate number of segments in a full log
 _PINNED_FACTOR = 16  # the log may exceed its limits by this factor for a peer that is fetching a snapshot
 
 
@@ -38,37 +38,37 @@ class LogRetention:
     """
 
     def __init__(self, *, slots_max: int, bytes_max: int, first_slot: Slot, applied_end: Slot, log_bytes: int) -> None:
-        assert slots_max >= _SEGMENTS, f"slots_max is {slots_max}, the minimum is {_SEGMENTS}"
+        assert slots_max >= _SEGMENTS_PER_LOG, f"slots_max is {slots_max}, the minimum is {_SEGMENTS_PER_LOG}"
         self._slots_max = slots_max
         self._bytes_max = bytes_max
         self.first_slot = first_slot
 
         slot_count = applied_end - first_slot
         self._segments: deque[_Segment] = deque()  # the full segments, oldest first
-        for number in range(1, _SEGMENTS + 1):
-            end = Slot(first_slot + slot_count * number // _SEGMENTS)
-            self._segments.append(_Segment(end, log_bytes // _SEGMENTS))
-        self._bytes = sum(segment.size_bytes for segment in self._segments)  # the size of all retained slots
+        for number in range(1, _SEGMENTS_PER_LOG + 1):
+            end = Slot(first_slot + slot_count * number // _SEGMENTS_PER_LOG)
+            self._segments.append(_Segment(end, log_bytes // _SEGMENTS_PER_LOG))
+        self._retained_bytes = sum(segment.size_bytes for segment in self._segments)
         # The first slot and the size of the segment that is still being filled.
-        self._segment_start = applied_end
-        self._segment_bytes = 0
+        self._open_segment_start = applied_end
+        self._open_segment_bytes = 0
         self._pins: dict[object, _Pin] = {}  # by owner
 
     def on_applied(self, applied_end: Slot, *, size_bytes: int) -> None:
         """Account for newly applied slots below `applied_end`, whose values total `size_bytes`."""
-        self._segment_bytes += size_bytes
-        self._bytes += size_bytes
-        slots = applied_end - self._segment_start
-        is_segment_full = slots >= self._slots_max // _SEGMENTS or self._segment_bytes >= self._bytes_max // _SEGMENTS
-        if is_segment_full:
-            self._segments.append(_Segment(applied_end, self._segment_bytes))
-            self._segment_start = applied_end
-            self._segment_bytes = 0
+        self._open_segment_bytes += size_bytes
+        self._retained_bytes += size_bytes
+        slots = applied_end - self._open_segment_start
+        has_enough_slots = slots >= self._slots_max // _SEGMENTS_PER_LOG
+        if has_enough_slots or self._open_segment_bytes >= self._bytes_max // _SEGMENTS_PER_LOG:
+            self._segments.append(_Segment(applied_end, self._open_segment_bytes))
+            self._open_segment_start = applied_end
+            self._open_segment_bytes = 0
 
         while len(self._segments) > 1 and self._exceeds_limits(applied_end):
             oldest = self._segments.popleft()
             self.first_slot = oldest.end
-            self._bytes -= oldest.size_bytes
+            self._retained_bytes -= oldest.size_bytes
 
     def pin(self, owner: object, slot: Slot, *, extra_bytes_max: int) -> None:
         """Retain the log from `slot` on for a peer that is fetching a snapshot ending there.
@@ -85,10 +85,10 @@ class LogRetention:
     def on_snapshot_installed(self, applied_end: Slot) -> None:
         """Restart the accounting after a snapshot replaced all slots below `applied_end`."""
         self._segments.clear()
-        self._bytes = 0
-        self._segment_bytes = 0
+        self._retained_bytes = 0
+        self._open_segment_bytes = 0
         self.first_slot = applied_end
-        self._segment_start = applied_end
+        self._open_segment_start = applied_end
 
     def _exceeds_limits(self, applied_end: Slot) -> bool:
         """Return whether the log is too large, given the pins on its oldest segment."""
@@ -98,4 +98,4 @@ class LogRetention:
         if pins:
             slots_max *= _PINNED_FACTOR
             bytes_max += max(pin.extra_bytes_max for pin in pins)
-        return self._bytes > bytes_max or applied_end - self.first_slot > slots_max
+        return self._retained_bytes > bytes_max or applied_end - self.first_slot > slots_max

@@ -12,7 +12,7 @@ from contextlib import aclosing, suppress
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
@@ -120,14 +120,19 @@ async def wait_for_callback(start: Callable[[Callable[..., None]], None], *, tim
     return None
 
 
+class _Chunk(NamedTuple):
+    data: bytes
+    acknowledge: Callable[[bool], None]  # tells the sender whether the receiver consumed the data
+
+
 class SnapshotConnection:
     """Carries one snapshot. `send` runs in the sender's event loop, and `receive` in the receiver's."""
 
     def __init__(self, network: Network, *, sender: MachineId, receiver: MachineId, timeout_s: float) -> None:
         self._send_message = partial(network.send_rpc_message, sender, receiver)
         self._timeout_s = timeout_s
-        # Chunks, each with the function that acknowledges it, and finally the reason why no more follow.
-        self._arrived: asyncio.Queue[tuple[bytes, Callable[[bool], None]] | str] = asyncio.Queue()
+        # The chunks, and finally the reason why no more follow.
+        self._arrived: asyncio.Queue[_Chunk | str] = asyncio.Queue()
 
     async def send(self, snapshot: AsyncGenerator[bytes, None]) -> None:
         """Send each chunk once the receiver has consumed the previous one."""
@@ -152,7 +157,8 @@ class SnapshotConnection:
         """Send a chunk, and return whether the receiver consumed it within the time limit."""
 
         def send(acknowledge: Callable[..., None]) -> None:
-            deliver = partial(self._arrived.put_nowait, (chunk, acknowledge))
+            deliver = partial(self._arrived.put_nowait, _Chunk(chunk, acknowledge))
+            # If the chunk is lost, `acknowledge` is called without an argument, which counts as not consumed.
             self._send_message(deliver=deliver, fail=acknowledge, size_bytes=len(chunk))
 
         return bool(await wait_for_callback(send, timeout_s=self._timeout_s))
@@ -172,13 +178,12 @@ class SnapshotConnection:
             if isinstance(item, str):
                 raise SnapshotTransferError(item)
 
-            chunk, acknowledge = item
             is_consumed = False
             try:
-                await on_chunk(chunk)
+                await on_chunk(item.data)
                 is_consumed = True
             finally:
-                acknowledge(is_consumed)
+                item.acknowledge(is_consumed)
 
 
 class SimulatedSnapshotFiles:

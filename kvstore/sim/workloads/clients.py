@@ -219,6 +219,7 @@ class Worker:
                 self._switch_node()
 
     def _choose_action(self) -> Action:
+        """Draw a put (35 %), a read (31 %), a delete (10 %) or a compare-and-swap (24 %)."""
         rng = self._rng
         key = KEY_PREFIX + b"%d" % rng.randrange(self._keys)
         draw = rng.random()
@@ -286,7 +287,8 @@ class Worker:
             never_proposed = never_proposed and isinstance(reply, Failed)
             # The store may refuse a write, for example because the session expired. Without a session, a retry of a
             # write that may have been proposed could be applied twice.
-            if isinstance(reply, Rejection) or not (session or never_proposed):
+            is_retry_safe = bool(session) or never_proposed
+            if isinstance(reply, Rejection) or not is_retry_safe:
                 self._client.record_return(operation, Unknown(str(reply)))
                 self._session = 0
                 return
@@ -296,8 +298,8 @@ class Worker:
 
     def _write_attempt(self, action: Write) -> Attempt:
         """Build an attempt. About half of the puts do not ask for `prev_kv`, so that both forms are tested."""
-        prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
-        return Attempt(self._node, action, self._timeout_s, self._session, self._sequence, prev_kv=prev_kv)
+        is_even_put = isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8"))
+        return Attempt(self._node, action, self._timeout_s, self._session, self._sequence, prev_kv=not is_even_put)
 
 
 def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest:

@@ -35,20 +35,20 @@ class ChecksummedTable:
         self.without_rowid = without_rowid
         names = ", ".join(self.columns)
         placeholders = ", ".join("?" * len(self.columns))
-        self._write = f"INSERT OR REPLACE INTO {name} ({names}) VALUES ({placeholders})"  # noqa: S608 - constants
-        self._select = f"SELECT {names}"
+        self._write_sql = f"INSERT OR REPLACE INTO {name} ({names}) VALUES ({placeholders})"  # noqa: S608 - constants
+        self._select_sql = f"SELECT {names}"
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[tuple[Any, ...]]) -> None:
         """Insert or replace rows."""
-        connection.executemany(self._write, [(*row, table_row_checksum(row)) for row in rows])
+        connection.executemany(self._write_sql, [(*row, table_row_checksum(row)) for row in rows])
 
     def read(self, connection: sqlite3.Connection, clause: str = "", *parameters: object) -> Iterator[tuple[Any, ...]]:
         """Yield verified rows without their checksums. `clause` is the SQL that follows the table name."""
-        return self._verify(connection.execute(f"{self._select} FROM {self.name} {clause}", parameters))
+        return self._verify(connection.execute(f"{self._select_sql} FROM {self.name} {clause}", parameters))
 
-    def check(self, connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-        """Verify the rows selected by `clause`, which starts with FROM."""
-        for _ in self._verify(connection.execute(f"{self._select} {clause}", parameters)):
+    def check(self, connection: sqlite3.Connection, from_clause: str, parameters: dict[str, Any]) -> None:
+        """Verify the rows selected by `from_clause`, which starts with FROM."""
+        for _ in self._verify(connection.execute(f"{self._select_sql} {from_clause}", parameters)):
             pass
 
     def _verify(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
@@ -88,7 +88,9 @@ def _literal(value: object) -> str:
         return "'" + text.replace("'", r"\'") + "'"
     if isinstance(value, tuple):
         return "(" + ", ".join(map(_literal, value)) + ")"
-    return "None" if value is None else "?"  # damage has changed the column's type
+    if value is None:
+        return "None"
+    return "?"  # damage has changed the column's type
 
 
 def _escape(match: re.Match[str]) -> str:

@@ -105,6 +105,7 @@ def write_tree(
     Args:
         existing: The file's contents; empty for a new file.
         bases: The trees of the files that are imported before this one.
+        document: Which of several YAML documents to change, as in `read_layer`.
         ignored_keys: Keys whose values in the file are kept, although they are not in `values`.
 
     Raises:
@@ -127,18 +128,21 @@ def write_tree(
         removed_mappings = list(_removed_mappings(parsed.table, target, prefix))
         text, parsed = _edit(text, parsed, target, file_format, document)
 
-        # Check that importing the edited file would give the wanted values.
         imported_values = merge_trees([*bases, parsed.table], prefix)
-        differing_keys = [
-            key for key in wanted_values | imported_values if imported_values.get(key) != wanted_values.get(key)
-        ]
-        for key in differing_keys:
-            if not _means_the_same(wanted_values.get(key), imported_values.get(key)):
-                raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
+        respelled_keys = _check_round_trip(wanted_values, imported_values)
 
     if existing.startswith(_BYTE_ORDER_MARK.encode()):
         text = _BYTE_ORDER_MARK + text
-    return Export(text.encode(), differing_keys, removed_mappings)
+    return Export(text.encode(), respelled_keys, removed_mappings)
+
+
+def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) -> list[bytes]:
+    """Check that importing the edited file gives the wanted values. Return the keys that differ only in spelling."""
+    differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
+    for key in differing_keys:
+        if not _means_the_same(wanted.get(key), imported.get(key)):
+            raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
+    return differing_keys
 
 
 def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:
@@ -177,7 +181,9 @@ def _to_settings(values: Mapping[bytes, bytes], file_format: str, prefix: bytes)
     return settings
 
 
-def _edit(text: str, parsed: Document, target: Table, file_format: str, document: int | None) -> tuple[str, Document]:
+def _edit(
+    text: str, parsed: Document, target: Table, file_format: str, document_number: int | None
+) -> tuple[str, Document]:
     """Edit `text` so that it parses as `target`. Return the new text and its document, or raise `FormatError`."""
 
     def edit_once(text: str, parsed: Document, **options: bool) -> tuple[str, Document]:
@@ -185,7 +191,7 @@ def _edit(text: str, parsed: Document, target: Table, file_format: str, document
             return text, parsed
         edited = Editor(text=text, is_json=file_format == "json", **options).edit(parsed, target)
         try:
-            return edited, _parse(edited, file_format, document)
+            return edited, _parse(edited, file_format, document_number)
         except FormatError as error:
             raise FormatError(f"the changes would break the file ({error}); make them by hand") from None
 
@@ -217,9 +223,9 @@ def _decode(data: bytes) -> str:
         raise FormatError(f"line {line}: the text is not UTF-8") from None
 
 
-def _parse(text: str, file_format: str, document: int | None) -> Document:
+def _parse(text: str, file_format: str, document_number: int | None) -> Document:
     if file_format == "yaml":
-        return parse_yaml(text, document)
+        return parse_yaml(text, document_number)
     parsers = {"json": parse_json, "toml": parse_toml, "env": parse_env}
     return parsers[file_format](text)
 

@@ -208,6 +208,7 @@ def test_forked_child_keeps_and_supervises_the_node(data, start_user, gevent):
         os.kill(child, signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_settings_are_kept_and_new_ones_replace_the_node(tmp_path, data):
     data = data / ("a, long name" * 10)  # the socket cannot be in this directory
     first = kvstore.open(data, max_txn_ops=4, watch_progress_interval=timedelta(seconds=1), timeout=WAIT_S)

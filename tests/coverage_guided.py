@@ -6,6 +6,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 INPUT_BYTES_MAX = 4096
+# On Linux, a new program starts with its parent's peak memory on record, and libFuzzer would hold the peak of pytest
+# against its own limit. A shell in between is a small parent. `exit` keeps the shell from replacing itself.
+_SMALL_PARENT = ("sh", "-c", '"$@"; exit $?', "sh")
 
 
 def fuzz(target: Callable[[bytes], None], seeds: Sequence[bytes]) -> None:
@@ -25,7 +28,7 @@ def assert_fuzzer_finds_nothing(package: str, directory: Path, *, seed: int, run
     """Run a fuzzer in a subprocess, because atheris instruments the modules and exits when it is done."""
     options = (f"-runs={runs}", f"-seed={seed}", f"-max_len={INPUT_BYTES_MAX}", f"-artifact_prefix={directory}/")
     done = subprocess.run(
-        [sys.executable, "-m", package, str(directory / "corpus"), *options],
+        [*_SMALL_PARENT, sys.executable, "-m", package, str(directory / "corpus"), *options],
         cwd=Path(__file__).parents[1],
         capture_output=True,
         text=True,

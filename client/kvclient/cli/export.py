@@ -280,12 +280,7 @@ def import_(
       kv-client --endpoints old:2379 export user/ |
         kv-client --endpoints new:2379 import
     """
-    if not all(paths):
-        raise click.UsageError("FILE is empty; for standard input, leave it out")
-    if exit_code and not dry_run:
-        raise click.UsageError("--exit-code needs --dry-run")
-    if prune and prefix is None:
-        raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
+    _check_import_usage(paths, prefix, prune=prune, dry_run=dry_run, exit_code=exit_code)
     if prefix is not None:
         check_prefix(to_folder(prefix), allows_all=allows_all)
 
@@ -320,6 +315,17 @@ def import_(
     tally.report(settings)
     if exit_code and tally.count:
         sys.exit(ExitCode.NEGATIVE_RESULT)
+
+
+def _check_import_usage(
+    paths: tuple[str, ...], prefix: bytes | None, *, prune: bool, dry_run: bool, exit_code: bool
+) -> None:
+    if not all(paths):
+        raise click.UsageError("FILE is empty; for standard input, leave it out")
+    if exit_code and not dry_run:
+        raise click.UsageError("--exit-code needs --dry-run")
+    if prune and prefix is None:
+        raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
 
 
 class _Source(NamedTuple):

@@ -301,7 +301,8 @@ def import_(
         values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
 
     if streamed_line_count:
-        tally = _import_stream(settings, sources[0].file, streamed_line_count, dry_run=dry_run, show_values=show_values)
+        pairs = _reread_lines(sources[0], folder, streamed_line_count)
+        tally = _import_stream(settings, pairs, streamed_line_count, dry_run=dry_run, show_values=show_values)
     elif values:
         tally = _import_at_once(
             settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, show_values=show_values, in_steps=in_steps
@@ -396,18 +397,38 @@ def _import_at_once(
     return tally
 
 
-def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run: bool, show_values: bool) -> "_Tally":
-    """Import a JSON Lines file of `count` keys, with a separate plan for each step, so that memory use is bounded."""
+def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and values of a JSON Lines file that has passed its check, and had `expected_count` keys then.
+
+    Raises:
+        FormatError: If the file no longer passes that check, or now has another number of keys.
+    """
+    changed = f"{source.name} changed during the import"
+    count = 0
+    source.file.seek(0)
+    try:
+        for pair in formats.parse_lines(source.file, folder):
+            count += 1
+            yield pair
+    except formats.FormatError as error:
+        raise formats.FormatError(f"{changed}: {error}") from None
+    if count != expected_count:
+        raise formats.FormatError(f"{changed}: it had {plans.count_keys(expected_count)}, and now has {count}")
+
+
+def _import_stream(
+    settings: Settings, pairs: Iterator[tuple[bytes, bytes]], count: int, *, dry_run: bool, show_values: bool
+) -> "_Tally":
+    """Import `count` keys and values, with a separate plan for each step, so that memory use is bounded."""
     client = settings.connect()
     tally = _Tally()
-    source.seek(0)
     with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
         task = progress.add_task("import", total=count, note="")
         if dry_run or settings.output == "json":
             progress.live.stop()  # a live progress bar would divert standard output to the terminal
 
         try:
-            for step in split_into_steps(formats.parse_lines(source, b""), lambda pair: pair):
+            for step in split_into_steps(pairs, lambda pair: pair):
                 denials.note_keys((key, False) for key, _ in step)
                 tally.cover([key for key, _ in step])
                 plan = client.put_many(dict(step), dry_run=dry_run, atomic=False)
@@ -418,13 +439,15 @@ def _import_stream(settings: Settings, source: IO[bytes], count: int, *, dry_run
                 tally.add(plan)
                 left_out.add(*plan.leased_keys)
                 progress.advance(task, len(step))
-        except (KvError, formats.FormatError) as error:  # the file may have changed since its check
+        except (KvError, formats.FormatError) as error:
             if isinstance(error, PartlyApplied):
                 tally.revisions += error.revisions
-            if not tally.revisions:
-                raise
-            text = f"{error}; stopped after changing at least {plans.count_keys(tally.count)}, so import again"
-            fail(ExitCode.UNKNOWN_OUTCOME, f"{text}, or to undo: {tally.undo_command(settings)}")
+            if tally.revisions:
+                text = f"{error}; stopped after changing at least {plans.count_keys(tally.count)}, so import again"
+                fail(ExitCode.UNKNOWN_OUTCOME, f"{text}, or to undo: {tally.undo_command(settings)}")
+            if isinstance(error, formats.FormatError):
+                fail(ExitCode.USAGE, f"{error}; nothing was written, so import again")
+            raise
     return tally
 
 

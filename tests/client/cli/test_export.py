@@ -11,7 +11,7 @@ import pytest
 from kvclient import Client, Put
 from kvclient.api import plan
 from kvclient.cli import formats, plans
-from kvclient.cli.common import ExitCode
+from kvclient.cli.common import ExitCode, Settings
 from kvclient.errors import Code, Unavailable
 
 from tests.client.cli.runner import CliRunner, error_line
@@ -361,3 +361,29 @@ def test_stream_that_fails_midway_says_how_to_undo_it(cli, client, monkeypatch):
     client.put("other", "1")
     undo(cli, error_line(result.err))
     assert contents(client) == {"other": "1"}
+
+
+@pytest.mark.parametrize("intact_lines", [0, 3])
+@pytest.mark.parametrize(
+    "rest", [b"", b'{"key": "app/', formats.encode_line(b"other", b"1")], ids=["shortened", "malformed", "elsewhere"]
+)
+def test_stream_fails_clearly_if_its_file_is_rewritten_after_the_check(cli, client, monkeypatch, intact_lines, rest):
+    monkeypatch.setattr(plan, "_STEP_KEYS", 1)
+    lines = [formats.encode_line(b"app/%d" % number, b"1") for number in range(4)]
+    file = Path("keys.jsonl")
+    file.write_bytes(b"".join(lines))
+    connect = Settings.connect
+
+    def rewrite_and_connect(settings):
+        file.write_bytes(b"".join(lines[:intact_lines]) + rest)
+        return connect(settings)
+
+    monkeypatch.setattr(Settings, "connect", rewrite_and_connect)
+    result = cli("import", file.name, "--prefix", "app/")
+
+    assert "other" not in contents(client)
+    assert result.code == (ExitCode.UNKNOWN_OUTCOME if intact_lines else ExitCode.USAGE)
+    assert file.name in error_line(result.err)
+    if intact_lines:
+        undo(cli, error_line(result.err))
+    assert contents(client) == {}

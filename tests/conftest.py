@@ -89,6 +89,12 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell's background jobs and their children ignore SIGINT, but tests stop child processes with it.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # Likewise for SIGQUIT, and for SIGHUP under `nohup`. An empty handler keeps the test run immune to the signal, but
+    # is not inherited by the programs that the tests start.
+    for name in ("SIGQUIT", "SIGHUP"):
+        number = getattr(signal, name, None)  # Windows has neither
+        if number is not None and signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda _number, _frame: None)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.peers.bootstrap.join import ClusterContact
 from kvstore.peers.snapshot.install import SnapshotFetcher
-from kvstore.peers.snapshot.send import SnapshotSender
+from kvstore.peers.snapshot.send import SnapshotSender, _Retention
 from kvstore.peers.snapshot.stream import SnapshotWriter, _copy_tables
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
@@ -14,7 +14,7 @@ _SCENARIOS: Final = "tests/sim/test_snapshots.py"
 MUTANTS: Final = (
     Mutant(
         "deletes compacted history while it sends a snapshot",
-        Edit(SnapshotSender.stream, "store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)", "pass"),
+        Edit(_Retention.renew, "self._store.history_version == self._version_at_start", "False"),
         test=f"{_SCENARIOS}::test_compaction_during_a_transfer_does_not_disturb_it",
     ),
     Mutant(
@@ -29,12 +29,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps the log for a snapshot receiver that is gone",
-        Edit(SnapshotSender.stream, "log_timeout.restart()", "pass"),
+        Edit(_Retention.renew, "self._log_timeout.restart()", "pass"),
         test=f"{_SCENARIOS}::test_stalled_receiver_stops_holding_the_senders_history_and_log",
     ),
     Mutant(
         "finishes a snapshot that its log no longer continues",
-        Edit(SnapshotSender.stream, "replica.status().first_slot > end", "False"),
+        Edit(SnapshotSender.stream, "self._replica.status().first_slot > end", "False"),
         test=f"{_SCENARIOS}::test_transfer_that_the_log_outruns_continues_with_a_newer_snapshot",
     ),
     Mutant(

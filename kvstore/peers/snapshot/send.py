@@ -72,6 +72,42 @@ class _Timeout:
         self._timer = asyncio.get_running_loop().call_later(self._delay_s, self._on_expiry)
 
 
+class _Retention:
+    """One transfer's pause of garbage collection and, if `pins_log`, its pin on the log. Both expire unless renewed.
+
+    Args:
+        end: The first slot after the snapshot.
+        allowance_bytes: The disk space that the pause and the pin may each use.
+    """
+
+    def __init__(self, replica: Replica, end: Slot, *, allowance_bytes: int, pins_log: bool) -> None:
+        self._owner = object()  # tells this transfer's pause and pin from those of other transfers
+
+        self._store: StoreMaintainer = replica.store
+        self._version_at_start = self._store.history_version
+        self._size_bytes_max = self._store.used_pages_bytes() + allowance_bytes
+        self._gc_timeout = _Timeout(_GC_PAUSE_S, partial(self._store.resume_garbage_collection, self._owner))
+
+        self._pins_log = pins_log
+        self._log_retention = replica.log_retention
+        self._end = end
+        self._value_bytes_max = allowance_bytes // 2  # values may take twice their size on disk
+        self._log_timeout = _Timeout(_LOG_PIN_S, partial(self._log_retention.unpin, self._owner))
+
+    def renew(self) -> None:
+        """Start or extend the pause and the pin."""
+        if self._store.history_version == self._version_at_start:  # otherwise the transfer fails at its next frame
+            self._store.pause_garbage_collection(self._owner, size_bytes_max=self._size_bytes_max)
+        self._gc_timeout.restart()
+        if self._pins_log:
+            self._log_retention.pin(self._owner, self._end, extra_bytes_max=self._value_bytes_max)
+            self._log_timeout.restart()
+
+    def end_pause(self) -> None:
+        """End the pause now. The pin is left to expire, because the peer has yet to fetch the slots from `end` on."""
+        self._store.resume_garbage_collection(self._owner)
+
+
 class SnapshotSender:
     """Streams snapshots of a replica's state.
 
@@ -111,46 +147,27 @@ class SnapshotSender:
         Raises:
             SnapshotTransferError: If the state is corrupt or cannot be read, or the receiver was too slow.
         """
-        replica = self._replica
-        store = self._store
         is_for_peer = request is not None
-        # A token that identifies this transfer as the owner of its pause and its pin.
-        transfer = object()
         await self._wait_until_ready()
 
-        version_at_start = store.history_version
-        end = Slot(store.applied_end)
-        allowance_bytes = self._room_bytes() // 2
-        size_bytes_max = store.used_pages_bytes() + allowance_bytes
-        gc_timeout = _Timeout(_GC_PAUSE_S, partial(store.resume_garbage_collection, transfer))
-        log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))
-
-        def retain_needed_data() -> None:
-            """Start or extend the pause of garbage collection and, for a peer, the pin on the log."""
-            if store.history_version == version_at_start:  # otherwise the transfer fails at its next frame
-                store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
-            gc_timeout.restart()
-            if is_for_peer:
-                # The limit counts the bytes of values, which may take twice as much space on disk.
-                replica.log_retention.pin(transfer, end, extra_bytes_max=allowance_bytes // 2)
-                log_timeout.restart()
-
-        retain_needed_data()
+        end = Slot(self._store.applied_end)
+        retention = _Retention(self._replica, end, allowance_bytes=self._room_bytes() // 2, pins_log=is_for_peer)
+        retention.renew()
         may_be_resumed = is_for_peer
         try:
             async with aclosing(self._read_frames(request)) as frames:
                 async for frame in frames:
-                    if is_for_peer and replica.status().first_slot > end:
+                    if is_for_peer and self._replica.status().first_slot > end:
                         # The peer keeps the rows that it has, and asks for the rest of a newer snapshot.
                         raise SnapshotTransferError(f"the log no longer continues this snapshot at index {end}")
                     yield frame.header()
                     for start in range(0, len(frame.payload), _CHUNK_BYTES):
-                        retain_needed_data()
+                        retention.renew()
                         yield frame.payload[start : start + _CHUNK_BYTES]
             may_be_resumed = False
         finally:
             if not may_be_resumed:
-                store.resume_garbage_collection(transfer)
+                retention.end_pause()
 
     async def _wait_until_ready(self) -> None:
         """Wait until no slot is partly applied, and garbage collection is either not urgent or already paused."""

@@ -2,7 +2,7 @@
 
 import importlib
 from collections import UserDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
@@ -48,34 +48,41 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
         if word == "--" or names_program:
             rest = list(words)
             _check_arguments_before_program(command, position, rest)
-            other_words += [word, *rest]
-        elif is_option:
-            flag = word.partition("=")[0] if word.startswith("--") else word[:2]
-            owner = _command_with_value_option(flag, innermost=command, root=root)
-            needs_value = owner is not None and word == flag  # not for `--flag=value` or `-ovalue`
-            value = list(islice(words, 1)) if needs_value else []
-            if owner is root and needs_value and not value:
-                # Let click report the missing value. If the option were moved, the command's name would become its
-                # value.
-                return [word]
-            destination = global_options if owner is root else other_words
-            destination.extend([word, *value])
-        else:
+            return [*global_options, *other_words, word, *rest]
+
+        if not is_option:
             other_words.append(word)
             if isinstance(command, click.Group):
                 command = command.commands.get(word, command)
             else:
                 position += 1
+            continue
+
+        flag = _flag_of(word)
+        if command is not root and _takes_value(command, flag):  # the command's own option takes precedence
+            other_words += _with_value(word, words)
+        elif _takes_value(root, flag):
+            option = _with_value(word, words)
+            if option == [flag]:
+                # Let click report the missing value. If the option were moved, the command's name would become its
+                # value.
+                return option
+            global_options += option
+        else:
+            other_words.append(word)
     return global_options + other_words
 
 
-def _command_with_value_option(flag: str, *, innermost: click.Command, root: click.Group) -> click.Command | None:
-    """Return the command for which `flag` is an option with a value, or None. `innermost` takes precedence."""
-    if _takes_value(innermost, flag):
-        return innermost
-    if _takes_value(root, flag):
-        return root
-    return None
+def _flag_of(option: str) -> str:
+    """Strip an attached value: `--output=json` becomes `--output`, and `-ojson` becomes `-o`."""
+    return option.partition("=")[0] if option.startswith("--") else option[:2]
+
+
+def _with_value(option: str, words: Iterator[str]) -> list[str]:
+    """Return `option` and its value. Unless the value is attached, it is the next of `words`, if there is one."""
+    if option != _flag_of(option):
+        return [option]
+    return [option, *islice(words, 1)]
 
 
 def _takes_value(command: click.Command, flag: str) -> bool:

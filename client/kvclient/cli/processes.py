@@ -302,6 +302,31 @@ class _SupervisorLink:
         return Event(event), value, text.rstrip(b"\0").decode(errors="replace")
 
 
+class _Outcome:
+    """Decides a command's exit code, which is normally that of its first process.
+
+    If the first request to stop comes after that process has ended, it interrupts the work left in the background.
+    The command then counts as killed by that signal, unless the first process has failed.
+    """
+
+    def __init__(self) -> None:
+        self._stop_signal: int | None = None  # the first request to stop
+        self._has_ended_unasked = False  # whether the first process ended before any such request
+
+    def note_signal(self, number: int) -> None:
+        if self._stop_signal is None and number in supervisor.STOP_SIGNALS:
+            self._stop_signal = number
+
+    def note_first_process_ended(self) -> None:
+        if self._stop_signal is None:
+            self._has_ended_unasked = True
+
+    def exit_code(self, first_process_code: int) -> int:
+        if first_process_code == 0 and self._has_ended_unasked and self._stop_signal is not None:
+            return -self._stop_signal
+        return first_process_code
+
+
 def _run_supervised(
     command: Sequence[bytes],
     variables: Mapping[str, str],
@@ -324,9 +349,7 @@ def _run_supervised(
         inputs = select.poll()
         inputs.register(link.channel, select.POLLIN)
         inputs.register(signals, select.POLLIN)
-        has_first_process_ended = False
-        stop_signal: int | None = None  # the first request to stop
-        was_background_work_stopped = False  # whether that request came while only background processes were left
+        outcome = _Outcome()
         while True:
             link.set_deadline(schedule.stop_at())
 
@@ -335,9 +358,7 @@ def _run_supervised(
             for number in _read_signal_numbers(signals):
                 if number == signal.SIGTERM:
                     on_ending()
-                if stop_signal is None and number in supervisor.STOP_SIGNALS:
-                    stop_signal = number
-                    was_background_work_stopped = has_first_process_ended
+                outcome.note_signal(number)
                 link.forward_signal(number)
 
             if link.channel.fileno() not in ready:
@@ -345,15 +366,13 @@ def _run_supervised(
             event, value, text = link.receive_report()
             match event:
                 case Event.EXITED:
-                    if value == 0 and stop_signal is not None and was_background_work_stopped:
-                        return -stop_signal  # the first process succeeded, but its background work did not finish
-                    return value
+                    return outcome.exit_code(value)
                 case Event.CUT_SHORT:
                     return None
                 case Event.NOT_STARTED:
                     raise OSError(value, os.strerror(value))
                 case Event.FIRST_ENDED:
-                    has_first_process_ended = True
+                    outcome.note_first_process_ended()
                     on_ending()
                     link.send_end_of_signals()
                 case Event.WARNING:

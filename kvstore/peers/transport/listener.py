@@ -63,67 +63,76 @@ class PeerListener:
     """Accepts connections from peers for `PeerTransport`. The callbacks run on the event loop and must not raise.
 
     Args:
+        scheduler: Charges a connection as an anonymous caller until its handshake is accepted.
+        local_client_port: Offered to local callers, in case they are clients. See `kvproto.peer_port`.
         certificate_checker: With `tls`, checks that a caller's certificate belongs to the node that the caller claims
             to be, before the request has any effect.
         verify: Returns a handshake's rejection, or None to accept it.
-        handle_join: Answers `Join`. Unlike the other callbacks, it may raise `CallRejected` or `MalformedMessage`.
-        on_handshake: Called with every accepted or refreshed handshake.
-        scheduler: Charges a connection as an anonymous caller until its handshake is accepted.
         on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
+        on_handshake: Called with every accepted or refreshed handshake.
         heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_lost: Called when a peer's consensus stream ends without being replaced.
-        local_client_port: Offered to local callers, in case they are clients. See `kvproto.peer_port`.
+        handle_join: Answers `Join`. Unlike the other callbacks, it may raise `CallRejected` or `MalformedMessage`.
     """
 
     def __init__(
         self,
         *,
+        # This node, as it answers a handshake.
         acceptor_id: AcceptorId,
         incarnation: int,
+        # The port and its connections.
         addresses: Sequence[str],
         tls: TlsCredentials | None,
-        certificate_checker: PeerCertificateChecker,
-        verify: Callable[[Handshake], HandshakeRejection | None],
-        handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
-        handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
-        on_handshake: Callable[[Handshake], None],
-        on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
-        on_diverged: Callable[[AcceptorId, int], None],
-        heard_from: Callable[[AcceptorId, Channel], None],
-        on_lost: Callable[[AcceptorId], None],
-        open_snapshot: SnapshotProvider,
         scheduler: Scheduler | None = None,
         handshake_timeout_s: float = wire.IDLE_TIMEOUT_S,
         local_client_port: int = 0,
+        # Checking callers.
+        certificate_checker: PeerCertificateChecker,
+        verify: Callable[[Handshake], HandshakeRejection | None],
+        on_diverged: Callable[[AcceptorId, int], None],
+        # The events of a `Link` stream, from first to last.
+        on_handshake: Callable[[Handshake], None],
+        heard_from: Callable[[AcceptorId, Channel], None],
+        on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
+        on_lost: Callable[[AcceptorId], None],
+        # The other three methods.
+        handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
+        handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
+        open_snapshot: SnapshotProvider,
     ) -> None:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
-        self._addresses = addresses
-        self._local_client_port = local_client_port
-        self._tls = tls
-        self._certificate_checker = certificate_checker
-        self._handle_hello = handle_hello
-        self._handle_join = handle_join
-        self._handshake_timeout_s = handshake_timeout_s
         self._acceptor_id = acceptor_id
         self._incarnation = incarnation
+
+        self._addresses = addresses
+        self._tls = tls
+        self._handshake_timeout_s = handshake_timeout_s
+        self._local_client_port = local_client_port
+
+        self._certificate_checker = certificate_checker
         self._verify = verify
-        self._on_handshake = on_handshake
-        self._on_messages = on_messages
         self._on_diverged = on_diverged
+
+        self._on_handshake = on_handshake
         self._heard_from = heard_from
+        self._on_messages = on_messages
         self._on_lost = on_lost
+
+        self._handle_hello = handle_hello
+        self._handle_join = handle_join
+        self._open_snapshot = open_snapshot
 
         # The stages of the listener's life, set by `mark_members_known`, `mark_bootstrapped` and `close`.
         self._knows_members = False
         self._accepts_cluster_calls = False
         self._closing = False
         self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
-        # The accepted `Link` streams.
-        self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
-        self._open_snapshot = open_snapshot
-        self._call_tasks: set[asyncio.Task[None]] = set()
-        self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
+
         self._connections: set[InboundConnection] = set()
+        self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}  # the accepted `Link` streams
+        self._call_tasks: set[asyncio.Task[None]] = set()  # the running calls of the other methods
+        self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
         self._listener = Listener(
             self._accept,
             scheduler=scheduler or Scheduler(),

@@ -144,18 +144,18 @@ class PeerTransport:
             incarnation=handshaker.incarnation,
             addresses=listen_addresses,
             tls=connector.tls,
-            certificate_checker=self._certificate_checker,
-            verify=lambda handshake: handshaker.verify(handshake, self._configuration),
-            handle_hello=handle_hello,
-            handle_join=lambda request, certificate: self._handler.handle_join(request, certificate),  # noqa: PLW0108
-            on_handshake=self._on_handshake,
-            on_messages=self._deliver,
-            on_diverged=self._handle_divergence,
-            heard_from=self._report_partial_message,
-            on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
-            open_snapshot=lambda request: self._handler.open_snapshot(request),  # noqa: PLW0108
             scheduler=scheduler,
             local_client_port=local_client_port,
+            certificate_checker=self._certificate_checker,
+            verify=lambda handshake: handshaker.verify(handshake, self._configuration),
+            on_diverged=self._handle_divergence,
+            on_handshake=self._on_handshake,
+            heard_from=self._report_partial_message,
+            on_messages=self._deliver,
+            on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
+            handle_hello=handle_hello,
+            handle_join=lambda request, certificate: self._handler.handle_join(request, certificate),  # noqa: PLW0108
+            open_snapshot=lambda request: self._handler.open_snapshot(request),  # noqa: PLW0108
         )
 
     async def listen(self) -> int:

@@ -86,6 +86,41 @@ _BACKUPS_MAX = 8  # concurrent backup downloads, each of which holds a few frame
 _ELECTION_GRACE_TIMEOUTS = 3
 
 
+class _Notices:
+    """Logs conditions that the loop polls for. It remembers what it has logged, so that nothing is repeated."""
+
+    def __init__(self, replica: Replica, status: Callable[[], NodeStatus]) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._status = status
+        self._has_nospace_alarm = False
+        self._has_compacted_early = False
+        self._awaits_promotion = status().is_learner
+
+    def report_nospace_alarm(self) -> None:
+        """Log when the NOSPACE alarm begins or ends."""
+        had_alarm = self._has_nospace_alarm
+        self._has_nospace_alarm = any(raised.alarm == NOSPACE for raised in self._store.alarms.all())
+        if self._has_nospace_alarm == had_alarm:
+            return
+        if had_alarm:
+            logger.info("the NOSPACE alarm has ended")
+        elif members := self._store.alarms.members_out_of_disk:
+            logger.warning("NOSPACE alarm is active; no quorum has enough disk space", extra={"members": members})
+        else:
+            sizes = {"database_bytes": self._store.size_bytes(), "index_bytes": self._store.key_index.memory_bytes}
+            logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
+
+    def report_one_time_events(self) -> None:
+        """Log the first early compaction, and a promotion to voter."""
+        if self._replica.compactor.early_count and not self._has_compacted_early:
+            self._has_compacted_early = True
+            logger.warning("compacting history early to stay below a quota; raise the quota to keep more")
+        if self._awaits_promotion and not self._status().is_learner:
+            self._awaits_promotion = False
+            logger.info("promoted to voter")
+
+
 class Node(ClientRequests):
     """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which documents the methods.
 
@@ -134,6 +169,42 @@ class Node(ClientRequests):
         self._member_id = log.identity.node_id
         self._acceptor_id = log.acceptor_id
 
+        # The loop
+        self._inbox: deque[Callable[[float], None]] = deque()  # each action is called with the current time
+        self._stopping = False
+        self._deadline = math.inf  # when the loop must next wake up
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline = math.inf  # when `_timer` fires, or inf if no timer is pending
+
+        # The disk
+        self._log = log
+        self._disk_threads = ExitStack()
+        self._release_disk_reserve = release_disk_reserve
+
+        # Peers
+        self._transport = transport
+        self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
+        self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")  # tests inject faults here
+        self._connected = frozenset({log.acceptor_id})  # this node, and the peers whose link is up
+        self.dropped_messages = 0
+        self.membership_listeners = Listeners()
+
+        # Applied slots
+        self._notified_applied_end = replica.store.applied_end  # how far the apply listeners have been notified
+        self.progress_listeners = Listeners()  # notified when a leader applies slots, or a large message makes progress
+        self._apply_listeners = Listeners()
+        self._apply_listeners.add(self._notify_progress)
+        self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
+
+        # Leadership
+        self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
+        self._leaderless_since: float | None = monotonic_clock()  # None while a leader is known
+        self._leader_ballot: Ballot | None = None  # the ballot of the latest known leader
+        self.leader_changes = 0
+        self._leadership_changed = asyncio.Event()
+        self._leader_listeners = Listeners()
+
+        # Snapshots
         self.snapshots = SnapshotSender(
             replica,
             name=f"{log.acceptor_id}/{log.identity.incarnation}",
@@ -142,50 +213,17 @@ class Node(ClientRequests):
             on_corruption=self.quarantine,
             post=self.post,
         )
-        self._on_snapshot_offer = on_snapshot_offer
-        self._on_quarantined = on_quarantined
-        self._release_disk_reserve = release_disk_reserve
-
-        self._log = log
-        self._disk_threads = ExitStack()
-        self._transport = transport
-        self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
-        self._connected = frozenset({log.acceptor_id})  # this node, and the peers whose link is up
-        self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
-        self._leaderless_since: float | None = monotonic_clock()  # None while a leader is known
         self._backup_semaphore = asyncio.Semaphore(_BACKUPS_MAX)
+        self._on_snapshot_offer = on_snapshot_offer
 
-        self._inbox: deque[Callable[[float], None]] = deque()  # each action is called with the current time
-        self.dropped_messages = 0
-        self.leader_changes = 0
-        self._leader_ballot: Ballot | None = None  # the ballot of the latest known leader
+        # Health and quarantine
         self.health = HealthStatus()
-        self._awaits_promotion = self.status().is_learner
-
-        self._timer: asyncio.TimerHandle | None = None
-        self._deadline = math.inf  # when the loop must next wake up
-        self._timer_deadline = math.inf  # when `_timer` fires, or inf if no timer is pending
-        self._notified_applied_end = replica.store.applied_end  # how far the apply listeners have been notified
-        self._stopping = False
-
-        self._leadership_changed = asyncio.Event()
-        self._leader_listeners = Listeners()
-        self.membership_listeners = Listeners()
-        self._apply_listeners = Listeners()
         self.health_listeners = Listeners()
-        self.progress_listeners = Listeners()  # notified when a leader applies slots, or a large message makes progress
-        self._apply_listeners.add(self._notify_progress)
-
-        # Tests can inject faults at these failpoints.
-        self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
-        self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
-
-        # These two flags keep a condition from being logged repeatedly.
-        self._has_nospace_alarm = False
-        self._has_compacted_early = False
-
         self.corruption: StateCorrupt | None = None
+        self._on_quarantined = on_quarantined
         self._corrupt_alarm_decided = asyncio.Event()
+
+        self._notices = _Notices(replica, self.status)  # last, because it calls `status`
 
     # Peer events
 
@@ -312,20 +350,6 @@ class Node(ClientRequests):
         elif judge(health.impairments).fitness is not Fitness.RETIRING:  # a retirement is logged elsewhere
             logger.warning("impaired, but still in service", extra={"reason": health.reason})
         self.health_listeners.notify()
-
-    def _report_nospace_alarm(self) -> None:
-        """Log when the NOSPACE alarm begins or ends."""
-        had_alarm = self._has_nospace_alarm
-        self._has_nospace_alarm = any(raised.alarm == NOSPACE for raised in self.store.alarms.all())
-        if self._has_nospace_alarm == had_alarm:
-            return
-        if had_alarm:
-            logger.info("the NOSPACE alarm has ended")
-        elif members := self.store.alarms.members_out_of_disk:
-            logger.warning("NOSPACE alarm is active; no quorum has enough disk space", extra={"members": members})
-        else:
-            sizes = {"database_bytes": self.store.size_bytes(), "index_bytes": self.store.key_index.memory_bytes}
-            logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
 
     # Leadership
 
@@ -526,19 +550,10 @@ class Node(ClientRequests):
                 self._send(())  # only the messages that were delayed
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
-            self._report_changes()
-
-    def _report_changes(self) -> None:
-        """Log changes of health and of the NOSPACE alarm, the first early compaction, and a promotion to voter."""
-        if self.replica.health.status is not self.health:
-            self._report_health()
-            self._report_nospace_alarm()
-        if self.replica.compactor.early_count and not self._has_compacted_early:
-            self._has_compacted_early = True
-            logger.warning("compacting history early to stay below a quota; raise the quota to keep more")
-        if self._awaits_promotion and not self.status().is_learner:
-            self._awaits_promotion = False
-            logger.info("promoted to voter")
+            if replica.health.status is not self.health:
+                self._report_health()
+                self._notices.report_nospace_alarm()
+            self._notices.report_one_time_events()
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""

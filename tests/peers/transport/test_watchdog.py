@@ -27,7 +27,7 @@ from tests.peers.transport.peers import (
     running_link,
     running_listener,
 )
-from tests.peers.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
+from tests.peers.transport.snapshot_fakes import SNAPSHOT_CONTENT, MemoryDestination
 from tests.waiting import until
 
 _STALL_REASON = "the peer answers on a new one"
@@ -144,17 +144,19 @@ async def test_keepalives_alone_do_not_keep_a_snapshot_transfer_open(monkeypatch
 
 
 async def test_black_holed_snapshot_is_abandoned() -> None:
-    async with proxied_listener(open_snapshot=FakeSource().provide) as (_, proxy, address):
+    destination = MemoryDestination()
 
-        class Interrupted(MemoryDestination):
-            async def write(self, data: bytes) -> None:
-                proxy.connections[0].black_hole()
-                await super().write(data)
+    # The sender starts the fault. By the time the receiver sees a chunk, grpcio may have buffered the whole snapshot.
+    async def provide(_request: object) -> AsyncIterator[bytes]:
+        yield b"delivered"
+        await until(lambda: destination.content)
+        proxy.connections[0].black_hole()
+        yield b"lost"
 
-        destination = Interrupted()
+    async with proxied_listener(open_snapshot=provide) as (_, proxy, address):
         with pytest.raises(SnapshotTransferError, match=_STALL_REASON):
             await destination.fetch(Connector(tls=None), address, make_handshake())
-    assert 0 < len(destination.content) < len(SNAPSHOT_CONTENT)
+    assert destination.content == b"delivered"
 
 
 async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -403,17 +403,19 @@ def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterat
     Raises:
         FormatError: If the file no longer passes that check, or now has another number of keys.
     """
-    changed = f"{source.name} changed during the import"
+    expected_keys = plans.count_keys(expected_count)
     count = 0
     source.file.seek(0)
     try:
         for pair in formats.parse_lines(source.file, folder):
             count += 1
+            if count > expected_count:
+                raise formats.FormatError(f"it had {expected_keys}, and now has more")
             yield pair
+        if count < expected_count:
+            raise formats.FormatError(f"it had {expected_keys}, and now has {count}")
     except formats.FormatError as error:
-        raise formats.FormatError(f"{changed}: {error}") from None
-    if count != expected_count:
-        raise formats.FormatError(f"{changed}: it had {plans.count_keys(expected_count)}, and now has {count}")
+        raise formats.FormatError(f"{source.name} changed during the import: {error}") from None
 
 
 def _import_stream(

@@ -363,6 +363,17 @@ def test_stream_that_fails_midway_says_how_to_undo_it(cli, client, monkeypatch):
     assert contents(client) == {"other": "1"}
 
 
+def rewrite_after_check(monkeypatch, file: Path, content: bytes) -> None:
+    """Replace the content of `file` when the import connects, which is between its two readings of the file."""
+    connect = Settings.connect
+
+    def rewrite_and_connect(settings):
+        file.write_bytes(content)
+        return connect(settings)
+
+    monkeypatch.setattr(Settings, "connect", rewrite_and_connect)
+
+
 @pytest.mark.parametrize("intact_lines", [0, 3])
 @pytest.mark.parametrize(
     "rest", [b"", b'{"key": "app/', formats.encode_line(b"other", b"1")], ids=["shortened", "malformed", "elsewhere"]
@@ -372,13 +383,8 @@ def test_stream_fails_clearly_if_its_file_is_rewritten_after_the_check(cli, clie
     lines = [formats.encode_line(b"app/%d" % number, b"1") for number in range(4)]
     file = Path("keys.jsonl")
     file.write_bytes(b"".join(lines))
-    connect = Settings.connect
+    rewrite_after_check(monkeypatch, file, b"".join(lines[:intact_lines]) + rest)
 
-    def rewrite_and_connect(settings):
-        file.write_bytes(b"".join(lines[:intact_lines]) + rest)
-        return connect(settings)
-
-    monkeypatch.setattr(Settings, "connect", rewrite_and_connect)
     result = cli("import", file.name, "--prefix", "app/")
 
     assert "other" not in contents(client)
@@ -386,4 +392,20 @@ def test_stream_fails_clearly_if_its_file_is_rewritten_after_the_check(cli, clie
     assert file.name in error_line(result.err)
     if intact_lines:
         undo(cli, error_line(result.err))
+    assert contents(client) == {}
+
+
+def test_stream_writes_no_key_that_was_appended_after_the_check(cli, client, monkeypatch):
+    monkeypatch.setattr(plan, "_STEP_KEYS", 1)
+    lines = [formats.encode_line(b"app/%d" % number, b"1") for number in range(8)]
+    file = Path("keys.jsonl")
+    file.write_bytes(b"".join(lines[:3]))
+    rewrite_after_check(monkeypatch, file, b"".join(lines))
+
+    result = cli("import", file.name, "--prefix", "app/")
+
+    assert set(contents(client)) <= {"app/0", "app/1", "app/2"}
+    assert result.code == ExitCode.UNKNOWN_OUTCOME
+    assert "it had 3 keys, and now has more" in error_line(result.err)
+    undo(cli, error_line(result.err))
     assert contents(client) == {}

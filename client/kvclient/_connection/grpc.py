@@ -146,6 +146,7 @@ class Stream:
         self._has_ended = False
         self._failure: Failure | None = None
         self._reader: asyncio.Future[None] | None = None  # `read` waits on this for a message or the end of the RPC
+        self._silence_timer: asyncio.TimerHandle  # set by `read_or_probe`
 
     def __enter__(self) -> Self:
         return self
@@ -212,6 +213,32 @@ class Stream:
         if response is None:
             return Failure(Code.UNAVAILABLE, "the server ended the stream", self.connection.endpoint)
         return response
+
+    async def read_or_probe(self, probe: bytes, silence_s: float) -> bytes | Failure | None:
+        """Do what `read` does, but send `probe` after `silence_s` without data, and fail after as long again.
+
+        The connection's own probes do not show that a stream is alive, because an HTTP/2 proxy answers them itself.
+        """
+        if self._messages:
+            return self._messages.popleft()
+        self._silence_timer = self.connection.loop.call_later(silence_s, self._on_silence, probe, silence_s)
+        try:
+            return await self.read()
+        finally:
+            self._silence_timer.cancel()
+
+    def _on_silence(self, probe: bytes | None, silence_s: float) -> None:
+        """Send `probe`, or fail the RPC if it is None because it has been sent."""
+        if self._messages:  # the event loop ran late
+            return
+        loop = self.connection.loop
+        if loop.time() < self.advanced_at + silence_s:  # a large message is arriving
+            self._silence_timer = loop.call_at(self.advanced_at + silence_s, self._on_silence, probe, silence_s)
+        elif probe is not None:
+            self.send(probe)
+            self._silence_timer = loop.call_later(silence_s, self._on_silence, None, silence_s)
+        else:
+            self.fail(Code.UNAVAILABLE, "the server is not responding")
 
     def _fail_after(self, timeout_s: float) -> asyncio.TimerHandle:
         message = "timed out waiting for a response"

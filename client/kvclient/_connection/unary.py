@@ -113,12 +113,12 @@ class UnaryCall(Generic[T]):
     async def _next_outcome(self) -> Answer[T] | Failure:
         """Start an attempt at the next endpoint. Return the outcome of whichever running attempt ends first."""
         endpoint = self._failover.endpoint
-        can_hedge = self._request is not Request.WRITE and len(self._context.endpoints) > 1
-        if not can_hedge and not self._hedged_attempts:
+        attempts_left = self._count_attempts_left()
+        if attempts_left == 1 and not self._hedged_attempts:
             return await self._attempt(endpoint)
 
         self._hedged_attempts.add(asyncio.create_task(self._attempt(endpoint)))
-        attempt_timeout_s = self._left_s() / self._failover.untried_count
+        attempt_timeout_s = self._left_s() / attempts_left
         finished = await self._wait_for_attempts(attempt_timeout_s)
         if not finished:
             return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
@@ -127,6 +127,10 @@ class UnaryCall(Generic[T]):
         attempt = answered[0] if answered else finished.pop()
         self._hedged_attempts.remove(attempt)
         return attempt.result()
+
+    def _count_attempts_left(self) -> int:
+        """Return the number of attempts that share the remaining time, including the one that is about to start."""
+        return 1 if self._request is Request.WRITE else self._failover.untried_count
 
     async def _wait_for_attempts(self, timeout_s: float) -> "set[asyncio.Task[Answer[T] | Failure]]":
         """Return the attempts that end first, or an empty set after `timeout_s`.

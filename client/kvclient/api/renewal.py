@@ -6,6 +6,7 @@ between two attempts.
 """
 
 from contextlib import closing
+from typing import Final
 
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
@@ -17,6 +18,8 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure
 from kvclient._connection.unary import Answer, UnaryCall
+
+_STREAMS_TO_TRY: Final = 3  # even with a single endpoint
 
 
 async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: float, *, cluster_id: int) -> int:
@@ -51,7 +54,7 @@ class Renewer:
 
         # etcd's gRPC proxy answers only the first request of a stream at once, and later requests at its own slower
         # pace. So a reused stream that has become slow is closed.
-        is_falling_behind = answer.stream is self._stream and elapsed_s > timeout_s / 2
+        is_falling_behind = self._stream is not None and elapsed_s > timeout_s / 2
         self._stream = answer.stream
         # Streams are not kept on a crowded connection, or thousands of leases would use up the client's connections.
         if is_falling_behind or answer.stream.connection.is_crowded:
@@ -93,6 +96,10 @@ class _Renewal(UnaryCall[int]):
         finally:
             for stream in filter(None, [self._kept, *self._streams]):
                 stream.cancel()
+
+    def _count_attempts_left(self) -> int:
+        # The endpoint may be a balancer, which keeps a stream to a vanished node open, and sends a new one elsewhere.
+        return max(super()._count_attempts_left(), _STREAMS_TO_TRY - len(self._hedged_attempts))
 
     async def _prepare_retry(self, failure: Failure) -> None:
         # Shorten the pauses as time runs out. Then every endpoint is tried again before the lease expires, even if the

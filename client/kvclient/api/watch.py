@@ -5,6 +5,9 @@ The application iterates over an `AsyncWatch`. Behind it, a `_WatchTask` reads t
 
 Each watch has its own gRPC stream and reads at most one response ahead. HTTP/2 flow control therefore throttles only
 the stream of a slow consumer, and events do not accumulate in the client.
+
+A silent stream can mean that nothing has changed, or that the node behind a balancer has vanished. To tell which, the
+task sends a *probe* on the stream, and resumes the watch elsewhere if no answer comes.
 """
 
 import asyncio
@@ -29,7 +32,7 @@ from kvclient._connection.backoff import (
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
-from kvclient._connection.grpc import Stream
+from kvclient._connection.grpc import IDLE_PROBE_AFTER_S, Stream
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import (
     COMPACTED,
@@ -40,7 +43,7 @@ from kvclient._connection.retry import (
 )
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, TooExpensive
 from kvclient.model.arguments import Duration, to_wait_s
-from kvclient.model.keys import KeyRange, single_key
+from kvclient.model.keys import NO_END, KeyRange, single_key
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import Event, V
 from kvclient.model.values import Codec, check_codec, decode_event
@@ -190,6 +193,16 @@ def _parse_event(message: rpc.Event, namespace: bytes) -> Event:
     )
 
 
+def _probe_request(keys: KeyRange) -> bytes:
+    """Return a request to watch an empty range, which kvstore and etcd refuse at once without ending the stream.
+
+    A progress request would not do. It gets no answer while the watch replays history or waits for its start revision.
+    """
+    # The range lies at the watch's own key, so that it needs no further permission.
+    key = keys.key + b"\0" if keys.key == NO_END else keys.key
+    return rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=key, range_end=key)).SerializeToString()
+
+
 def _has_reliable_progress(version: str) -> bool:
     """Return whether a server version answers progress requests correctly. Kubernetes requires the same versions.
 
@@ -208,7 +221,9 @@ class _EventBatch(NamedTuple):
 class _WatchTask:
     """The task that reads a watch's stream. It has `timeout_s` to create the watch, but reconnects indefinitely."""
 
-    def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
+    def __init__(
+        self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float, silence_s: float
+    ) -> None:
         context = connections.context
         self._connections = connections
         self._cursor = cursor
@@ -216,6 +231,7 @@ class _WatchTask:
         # How long to wait for a server's first response before trying another server.
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
+        self._silence_s = silence_s  # the wait before a probe, and again for its answer
 
         # The state that the task shares with the watch's consumer.
         self._batch: _EventBatch | None = None  # the response that has been read ahead
@@ -385,23 +401,32 @@ class _WatchTask:
         except TimeoutError:
             return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint, cause=Cause.CONNECT_TIMEOUT)
 
+        probe = _probe_request(self._cursor.key_range)
         while isinstance(payload, bytes):
             try:
                 response = rpc.WatchResponse.FromString(payload)
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
-            if response.created:
-                self._check_cluster(response.header.cluster_id, endpoint)
-
-            events = self._cursor.advance(response, endpoint=endpoint)
-            if isinstance(events, Failure):
-                return events
-            if response.created:
-                self._on_created(stream, endpoint)
-            else:
-                await self._deliver(events)
-            payload = await stream.read()
+            answers_probe = response.created and self._stream is not None
+            if not answers_probe:
+                failure = await self._handle_response(response, stream, endpoint)
+                if failure is not None:
+                    return failure
+            payload = await stream.read_or_probe(probe, self._silence_s)
         return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
+
+    async def _handle_response(self, response: rpc.WatchResponse, stream: Stream, endpoint: str) -> Failure | None:
+        """Note the watch's creation or deliver its events. Return the failure if the server has ended the watch."""
+        if response.created:
+            self._check_cluster(response.header.cluster_id, endpoint)
+        events = self._cursor.advance(response, endpoint=endpoint)
+        if isinstance(events, Failure):
+            return events
+        if response.created:
+            self._on_created(stream, endpoint)
+        else:
+            await self._deliver(events)
+        return None
 
     def _check_cluster(self, cluster_id: int, endpoint: str) -> None:
         """Record the server's cluster. Raise `ClusterChanged` if the watch's revisions refer to another cluster."""
@@ -438,7 +463,13 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
     """
 
     def __init__(
-        self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float, values: Codec[V] | None = None
+        self,
+        connections: ConnectionManager,
+        cursor: WatchCursor,
+        *,
+        timeout_s: float,
+        values: Codec[V] | None = None,
+        silence_max_s: float = math.inf,
     ) -> None:
         self._values = check_codec(values)
         self._connections = connections
@@ -447,6 +478,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             # Assume that the start revision refers to the cluster that this client has talked to so far.
             cursor.cluster_id = connections.context.cluster.id
         self._timeout_s = timeout_s
+        self._silence_s = min(IDLE_PROBE_AFTER_S, silence_max_s)
         self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
         self._task: _WatchTask | None = None
         self._is_closed = False
@@ -536,7 +568,9 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             self._task.copy_read_ahead(self._buffer)
             self._task = None
         if self._task is None and not self._is_closed:
-            self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)
+            self._task = _WatchTask(
+                self._connections, self._cursor, timeout_s=self._timeout_s, silence_s=self._silence_s
+            )
             finalizer = weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task)
             finalizer.atexit = False
         if self._task is not None and not self._cursor.is_created:

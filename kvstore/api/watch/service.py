@@ -159,6 +159,11 @@ class WatchService(Service):
             self.wake()
 
 
+def _is_probe(request: WatchCreateRequest) -> bool:
+    """Return whether the range is empty, as when `kvclient` tests a silent stream. Refusing it needs no memory."""
+    return request.key == request.range_end and request.range_end not in (b"", b"\0")
+
+
 class _WatchCall:
     """Adapts the callbacks of a `WatchStream` to the async iterators of one Watch RPC."""
 
@@ -179,10 +184,12 @@ class _WatchCall:
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    await account.wait_until(account.can_create_watch)
-                    is_permitted = await self._service.may_watch(request.create_request, self.context)
+                    creation = request.create_request
+                    if not _is_probe(creation):
+                        await account.wait_until(account.can_create_watch)
+                    is_permitted = await self._service.may_watch(creation, self.context)
                     if is_permitted:
-                        stream.create(request.create_request)
+                        stream.create(creation)
                     else:
                         stream.reject_create(_DENIED_REASON)
                 case "cancel_request":

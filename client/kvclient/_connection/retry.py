@@ -153,7 +153,8 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
     """Return the more informative failure, or the later one in a tie.
 
     From most to least informative: an error from a server or from TLS, a failure to connect, a timeout in a preparatory
-    step such as connecting or logging in, and a timeout while waiting for the response.
+    step such as connecting or logging in, and a timeout while waiting for the response. But what a server has said is
+    out of date once that server refuses connections.
     """
 
     def rank(failure: Failure) -> int:
@@ -165,9 +166,11 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
             return 2
         return 3
 
-    if earlier is not None and rank(earlier) > rank(later):
-        return earlier
-    return later
+    if earlier is None or rank(earlier) <= rank(later):
+        return later
+    is_refused = not later.maybe_processed and later.cause is Cause.OTHER
+    is_outdated = earlier.maybe_processed and is_refused and earlier.endpoint == later.endpoint
+    return later if is_outdated else earlier
 
 
 def leaves_write_in_doubt(failure: Failure) -> bool:

@@ -290,7 +290,9 @@ class Pipeline:
     def _fail_over(self, failure: Failure) -> None:
         """Close the streams and move on to the next endpoint. If no other server could help, fail all calls."""
         self._drop_streams()
-        self._engine.on_stream_lost(failure, self.loop.time())
+        # A leader's advertised address is not tried again, so its failure would be reported long after it was true.
+        is_tried_again = failure.endpoint in self._context.endpoints
+        self._engine.on_stream_lost(failure if is_tried_again else None, self.loop.time())
         try:
             backoff_s = self._failover.on_failure(failure, Request.STREAM)  # each call has a deadline of its own
         except KvError:

@@ -20,7 +20,8 @@ STALENESS_MAX_S = 5
 
 # A mirror is a local copy of a key prefix. It is loaded at the first read and then kept current in the background.
 # Every `check_interval` seconds it confirms that it is up to date, which keeps its `staleness` low.
-config = Client.from_env().namespace("shop/").mirror("config/", check_interval=1)
+# With `serializable`, a worker can start as long as one node is left.
+config = Client.from_env().namespace("shop/").mirror("config/", check_interval=1, serializable=True)
 
 
 def application(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:

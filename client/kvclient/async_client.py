@@ -477,7 +477,12 @@ class AsyncClient(Generic[V]):
         return watch
 
     def mirror(
-        self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
+        self,
+        prefix: Text,
+        *,
+        check_interval: Duration = CHECK_INTERVAL_S,
+        serializable: bool = False,
+        timeout: Duration | None = None,
     ) -> AsyncMirror[V]:
         """Create a local, read-only mapping of a prefix, kept current by a watch.
 
@@ -485,6 +490,8 @@ class AsyncClient(Generic[V]):
             prefix: The key prefix, which is removed from the mapping's keys.
             check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
                 below twice this interval. Changes arrive independently of these checks.
+            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale,
+                which `Mirror.error` says until the mirror has caught up. A login with a password still needs a quorum.
             timeout: Time limit for loading the keys, in seconds.
         """
         timeout_s = self._context.timeout_or_default(timeout)
@@ -494,6 +501,7 @@ class AsyncClient(Generic[V]):
             interval_s=to_seconds(check_interval),
             timeout_s=timeout_s,
             values=self._values,
+            serializable=serializable,
         )
         return AsyncMirror(updater)
 

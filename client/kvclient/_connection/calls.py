@@ -404,10 +404,11 @@ class Scan:
         next_page_call: The request for the next page, or None after the last page.
     """
 
-    def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
+    def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool, serializable: bool = False) -> None:
         self._pager = Pager(key_range)
         self._revision = revision
         self._keys_only = keys_only
+        self._serializable = serializable
         self._limit = FIRST_PAGE_KEYS
         self.next_page_call = self._next_call()
 
@@ -426,4 +427,6 @@ class Scan:
         keys = self._pager.next_range
         if keys is None:
             return None
-        return range_(keys, limit=self._limit, revision=self._revision, keys_only=self._keys_only)
+        return range_(
+            keys, limit=self._limit, revision=self._revision, keys_only=self._keys_only, serializable=self._serializable
+        )

@@ -398,7 +398,12 @@ class Client(Blocking[AsyncClient[V]]):
         return started(Watch(watch, self._run))
 
     def mirror(
-        self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
+        self,
+        prefix: Text,
+        *,
+        check_interval: Duration = CHECK_INTERVAL_S,
+        serializable: bool = False,
+        timeout: Duration | None = None,
     ) -> Mirror[V]:
         """Create a local, read-only mapping of a prefix, kept current by a watch.
 
@@ -406,9 +411,12 @@ class Client(Blocking[AsyncClient[V]]):
             prefix: The key prefix, which is removed from the mapping's keys.
             check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
                 below twice this interval. Changes arrive independently of these checks.
+            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale,
+                which `Mirror.error` says until the mirror has caught up. A login with a password still needs a quorum.
             timeout: Time limit for loading the keys, in seconds.
         """
-        return Mirror(self._inner.mirror(prefix, check_interval=check_interval, timeout=timeout), self._run)
+        mirror = self._inner.mirror(prefix, check_interval=check_interval, serializable=serializable, timeout=timeout)
+        return Mirror(mirror, self._run)
 
     # Writes
 

@@ -114,13 +114,18 @@ class Informer(Generic[V]):
         self.watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self.timeout_s)
         cursor.cluster_id = self.cluster_id
 
-    async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf) -> None:
-        """List the keys at `revision`, where 0 means the latest. All pages of the first listing share one timeout."""
+    async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf, serializable: bool = False) -> None:
+        """List the keys at `revision`, where 0 means the latest. All pages of the first listing share one timeout.
+
+        A `serializable` listing needs no leader. It leaves `cluster_id`, `confirmed_at` and `error` as they are.
+        """
         started_at = clock()
         previous_watch = self.watch
         deadline = math.inf if self.listed_revision else started_at + self.timeout_s
-        scan = calls.Scan(prefix_range(self.entries.prefix), revision=revision, keys_only=False)
-        patience_s = BACKGROUND_PATIENCE_S if self.error else None
+        scan = calls.Scan(
+            prefix_range(self.entries.prefix), revision=revision, keys_only=False, serializable=serializable
+        )
+        patience_s = BACKGROUND_PATIENCE_S if self.error and self.listed_revision else None
 
         kvs: list[KeyValue] = []
         cluster_id = 0  # any cluster may serve the first page, but the rest must come from the same one
@@ -135,10 +140,11 @@ class Informer(Generic[V]):
 
         if self.watch is previous_watch:  # otherwise a concurrent call was faster
             self.entries.replace(kvs)
-            self.cluster_id = cluster_id
             self.listed_revision = revision
-            self.confirmed_at = started_at
-            self.error = None
+            if not serializable:
+                self.cluster_id = cluster_id
+                self.confirmed_at = started_at
+                self.error = None
             self.watch_after(revision)
 
     async def advance(self, *, coalesce: bool) -> bool:

@@ -26,7 +26,7 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked
 from kvclient.api.history import Moment, to_revision
 from kvclient.api.keep_alive import clock
-from kvclient.errors import ClientClosed, Code, KvError, Unavailable
+from kvclient.errors import ClientClosed, Code, DeadlineExceeded, KvError, Unavailable
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
 from kvclient.model.results import KeyValue, V
@@ -82,7 +82,14 @@ class MirrorUpdater(Generic[V]):
     """
 
     def __init__(
-        self, connections: ConnectionManager, prefix: bytes, *, interval_s: float, timeout_s: float, values: Codec[V]
+        self,
+        connections: ConnectionManager,
+        prefix: bytes,
+        *,
+        interval_s: float,
+        timeout_s: float,
+        values: Codec[V],
+        serializable: bool,
     ) -> None:
         if not 0 < interval_s < math.inf:
             raise ValueError(f"check_interval must be a positive number of seconds, not {interval_s}")
@@ -93,6 +100,7 @@ class MirrorUpdater(Generic[V]):
         self._codec = values
         self._connections = connections
         self._interval_s = interval_s
+        self._serializable = serializable
         self._checked_at = -math.inf  # when the read for the latest check was requested
         self._tasks: list[asyncio.Task[None]] = []
         self._catching_up: asyncio.Task[None] | None = None  # lists the keys again after a fork or on a new event loop
@@ -121,10 +129,24 @@ class MirrorUpdater(Generic[V]):
     async def start(self) -> None:
         """Load the keys if necessary, and keep them current from now on. Safe to call repeatedly."""
         if self.snapshot is None and not self.informer.is_closed:
-            await self.informer.load()
+            await self._load()
             self._publish()
         self.resume()
         await self._wait_until_caught_up()
+
+    async def _load(self) -> None:
+        """List the keys for the first time. Even a serializable mirror prefers a linearizable listing."""
+        informer = self.informer
+        if not self._serializable:
+            await informer.load()
+            return
+        try:
+            await informer.load(page_timeout_s=request_timeout_s(0))
+        except (Unavailable, DeadlineExceeded) as error:
+            message = f"the mirror started without a quorum, and may be stale: {error.message}"
+            informer.error = type(error)(code=error.code, message=message, endpoint=error.endpoint)
+            # The listing's cluster stays unknown, so the first check that succeeds has the keys listed again.
+            await informer.load(serializable=True)
 
     def resume(self) -> None:
         """Start the background tasks unless they are running."""
@@ -283,6 +305,7 @@ class MirrorBase(Mapping[str, V]):
         """An upper bound on the age of the contents: they include every write that is at least this many seconds old.
 
         It normally stays below twice `check_interval`, and grows while the mirror cannot reach a quorum or is closed.
+        It is infinite if a serializable mirror has not reached a quorum since it started.
         """
         self.snapshot()  # starts the mirror if necessary
         confirmed_at = self._updater.confirmed_at  # read before the clock, because another thread advances it

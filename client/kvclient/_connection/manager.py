@@ -206,7 +206,8 @@ class ConnectionManager:
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
-            is_idempotent: For writes only. Retry even after an attempt that may have been applied.
+            is_idempotent: For writes only. Retry even after an attempt that may have been applied. The earlier copy
+                may then arrive after later calls, and must do no harm.
             patience_s: For a call in the background, the longest pause between attempts.
 
         Raises:

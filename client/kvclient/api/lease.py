@@ -25,6 +25,7 @@ from kvclient.api.keep_alive import CancelScope, KeepAlive
 from kvclient.errors import (
     DeadlineExceeded,
     LeaseLost,
+    NotAcquired,
     Unavailable,
     UnknownOutcome,
 )
@@ -237,11 +238,11 @@ class AsyncLeaseHolder:
     async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
         """Revoke the lease of a failed acquisition.
 
-        After an interrupt, wait only briefly for the revocation. If the cluster is unavailable, wait only until
+        After an interrupt, wait only briefly for the revocation. If the acquisition ran out of time, wait only until
         `deadline`, which by default means not at all.
         """
-        is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-        wait_until = deadline if is_outage else math.inf
+        has_timed_out = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome | NotAcquired)
+        wait_until = deadline if has_timed_out else math.inf
         self._require_keep_alive().limit_revocation_wait(type(error), deadline=wait_until)
         await self._release()
 

@@ -43,8 +43,9 @@ class Lock(LeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait for other holders. 0 does not wait, and None or -1 waits without limit. The
-                default is the `timeout` that the lock was created with. The requests use the client's timeout.
+            timeout: How long to wait, also in an outage, though the cluster always gets about 2 s to answer. None or -1
+                waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
+                The default is the `timeout` that the lock was created with.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.

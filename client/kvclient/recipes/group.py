@@ -19,6 +19,7 @@ from kvclient._connection.backoff import (
     restart_delay_s,
 )
 from kvclient._connection.manager import ConnectionManager
+from kvclient.api.keep_alive import clock
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
@@ -37,6 +38,7 @@ from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_kv, encode_value
+from kvclient.recipes._put_once import put_once
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_timeout_s
 from kvclient.recipes.locks import reserved_range
 
@@ -222,10 +224,18 @@ class AsyncGroupMember(AsyncLeaseHolder):
     async def _start(self, use: Use) -> None:
         self._reminder.dismiss()
         keep_alive = await self._start_lease()
-        call = calls.put(self._key, self._data, keep_alive.lease_id)
-        result = await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)
-        self._joined_revision = result.revision
-        self._written_revision = result.revision
+        revision = await put_once(
+            self._connections,
+            keep_alive,
+            key=self._key,
+            value=self._data,
+            mod_revision=0,
+            may_replace=lambda _older_member: True,
+            deadline=clock() + self._timeout_s,
+        )
+        assert revision is not None, "a new member replaces any key"
+        self._joined_revision = revision
+        self._written_revision = revision
         keep_alive.follow(self._key)
         self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
         self._group._arrivals[self] = use.caller

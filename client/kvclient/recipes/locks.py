@@ -23,9 +23,9 @@ from typing import Any, Generic, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
-from kvclient._connection.context import remaining_s
-from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace
+from kvclient._connection.context import STALL_TIMEOUT_MAX_S, remaining_s
+from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Use, time_to_live_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
@@ -43,8 +43,8 @@ from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, RangeResult, V
-from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
+from kvclient.recipes._put_once import put_once
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
 logger = logging.getLogger(__name__)
@@ -204,8 +204,9 @@ class AsyncLock(AsyncLeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait for other holders. 0 does not wait, and None or -1 waits without limit. The
-                default is the `timeout` that the lock was created with. The requests use the client's timeout.
+            timeout: How long to wait, also in an outage, though the cluster always gets about 2 s to answer. None or -1
+                waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
+                The default is the `timeout` that the lock was created with.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.
@@ -269,17 +270,22 @@ class AsyncLock(AsyncLeaseHolder):
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
 
         self._owner = use
-        deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
+        timeout_s = self._timeout_s  # for all requests up to the first look at the queue
+        if wait_s:  # 0 only means not to wait for other holders
+            timeout_s = min(timeout_s, max(wait_until - clock(), self._connections.context.one_failover_s))
+        deadline = clock() + timeout_s
         keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         self._keep_alive = keep_alive
         try:
             put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
             call = _enqueue_call(self._queue, put, self._ttl_s)
-            create_revision, is_alone = await keep_alive.start(self._timeout_s, call)
+            create_revision, is_alone = await keep_alive.start(timeout_s, call)
             keep_alive.follow(put.key, create_revision=create_revision)
             if not is_alone:
                 await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
+            if isinstance(error, NotAcquired):  # the key is in the queue, and the process may be about to exit
+                deadline = max(deadline, clock() + INTERRUPTED_WAIT_S)
             if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
                 await self._release_after_failure(error, deadline=deadline)
             raise
@@ -372,7 +378,9 @@ class AsyncLock(AsyncLeaseHolder):
         keys = [kv.key for kv in blockers]
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
         cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
-        watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+        # A dead stream is left after twice this time, so it delays a waiter about as long as a dead holder does.
+        silence_s = max(self._ttl_s / 2, STALL_TIMEOUT_MAX_S)
+        watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s, silence_max_s=silence_s)
         wait_s = None if deadline == math.inf else deadline - clock()
         with suppress(Compacted, Unavailable, DeadlineExceeded, TimeoutError):
             try:
@@ -497,6 +505,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         # Whether the campaign has been won, and no `with` or `acquire` has followed yet. The next `with` or `acquire`
         # then takes over this leadership instead of campaigning again.
         self._is_unclaimed = False
+        self._proclaiming = asyncio.Lock()  # concurrent calls of `proclaim` would void each other's requests
+        self._proclaimed_revision = 0  # the revision of this leadership's latest `proclaim`, if any
 
     def __await__(self) -> Generator[Any, None, Self]:
         yield from self._campaign(Use(asyncio.current_task())).__await__()
@@ -521,6 +531,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
             await self._release_and_raise_if_lost()
         else:
             await super()._enqueue_and_wait(use, wait_s)
+            self._proclaiming = asyncio.Lock()  # the previous one may belong to a parent process or a closed loop
+            self._proclaimed_revision = 0
 
     async def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
@@ -528,19 +540,31 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         Raises:
             LeaseLost: If this client is no longer the leader.
         """
-        key = self._stored_key
         raw = encode_value(self._values, value)
-        is_same_key = Compare.create(key) == self.fencing_token
-        has_own_lease = Compare.lease(key) == self.lease_id
-        put = Put(key, raw, self.lease_id)
-        call = transaction(TransactionBuilder().when(is_same_key, has_own_lease).then(put))
-
+        key = self._stored_key
+        create_revision = self.fencing_token
         keep_alive = self._require_keep_alive()
         was_acquired = self._is_acquired
+        deadline = clock() + self._timeout_s
+
+        def is_own_key(kv: KeyValue | None) -> bool:
+            return kv is not None and kv.create_revision == create_revision and kv.lease == keep_alive.lease_id
+
+        self._connections.check_loop()
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
-            result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
-            if result.succeeded:
-                return
+            async with self._proclaiming:
+                revision = await put_once(
+                    self._connections,
+                    keep_alive,
+                    key=key,
+                    value=raw,
+                    mod_revision=self._proclaimed_revision or create_revision,
+                    may_replace=is_own_key,
+                    deadline=deadline,
+                )
+                if revision is not None:
+                    self._proclaimed_revision = revision
+                    return
             if was_acquired:  # otherwise the lease may belong to a new campaign
                 keep_alive.lose_key()
         raise keep_alive.lease_lost_error()

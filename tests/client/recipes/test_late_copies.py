@@ -1,0 +1,93 @@
+"""A write that is retried without a session can reach the cluster twice, and its first copy after the next call."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from kvclient import RequestRejected
+from kvclient._connection.failover import Request
+from kvclient._connection.unary import UnaryCall
+
+from tests.client.recipes import holders
+from tests.virtual.faulty import FaultyCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+@pytest.mark.parametrize("kind", holders.KINDS)
+async def test_late_copy_of_any_repeatable_write_changes_no_key(virtual_cluster, monkeypatch, kind, exactly_once):
+    operator = virtual_cluster.client()
+    repeatable = []
+    run = UnaryCall.run
+
+    def record(unary):
+        if unary._request is Request.IDEMPOTENT_WRITE:
+            repeatable.append(unary._call)
+        return run(unary)
+
+    async def deliver_copies() -> None:
+        before = await operator.get("", prefix=True)
+        for call in repeatable:
+            leases = await operator.list_leases()
+            with suppress(RequestRejected):
+                await operator._connections.run_unary(call, None)
+            assert await operator.get("", prefix=True) == before, call.request
+            for lease_id in set(await operator.list_leases()).difference(leases):
+                await operator.revoke_lease(lease_id)  # a late grant brings back a lease without keys, until it expires
+
+    monkeypatch.setattr(UnaryCall, "run", record)
+    client = virtual_cluster.client(exactly_once=exactly_once)
+    holder = holders.create(client, kind, "name", 60, is_blocking=False, member_id="a")
+    for _ in range(2):
+        await holder.acquire()
+        await deliver_copies()
+        if kind == "leader":
+            for value in ("starting", "ready", "starting"):
+                await holder.proclaim(value)
+                await deliver_copies()
+        if kind == "member":
+            await operator.put("name/a", "a newer member", lease=await operator.grant_lease(60))
+            await deliver_copies()
+        await holder.release()
+        await deliver_copies()
+
+
+async def test_retry_recognizes_the_copy_whose_answer_was_lost(virtual_cluster, monkeypatch):
+    attempt = UnaryCall._attempt
+
+    async def attempt_twice(unary, endpoint):
+        if unary._request is Request.IDEMPOTENT_WRITE:
+            await attempt(unary, endpoint)
+        return await attempt(unary, endpoint)
+
+    monkeypatch.setattr(UnaryCall, "_attempt", attempt_twice)
+    client = virtual_cluster.client()
+    async with client.election("job").campaign("") as leadership, client.group("web").join(member_id="a"):
+        await leadership.proclaim("ready")
+        await leadership.proclaim("ready")
+        assert (await client.get(leadership.key)).version == 3
+        assert (await client.get("web/a")).version == 1
+
+
+async def test_proclaims_keep_their_order_and_follow_other_writes_of_the_key(virtual_cluster):
+    client = virtual_cluster.client()
+    async with client.election("job").campaign("") as leadership:
+        await client.put(leadership.key, "by hand", lease=leadership.lease_id)
+        async with client.watch(leadership.key) as watch:
+            values = [b"%d" % number for number in range(10)]
+            await asyncio.gather(*map(leadership.proclaim, values))
+            assert [(await anext(watch)).value for _ in values] == values
+            assert await watch.next(timeout=1) is None
+
+
+@pytest.mark.parametrize("with_clients", [False, True])
+async def test_proclaimed_value_does_not_go_back_when_a_link_heals(tmp_path, with_clients):
+    async with FaultyCluster(tmp_path, election_timeout_ms=5000) as cluster:
+        client = cluster.client(*cluster.followers, cluster.leader, timeout=5)
+        async with client.election("job", ttl=60).campaign("") as leadership:
+            with cluster.network.cut(cluster.links(cluster.followers[0], with_clients=with_clients)):
+                await leadership.proclaim("starting")
+                await leadership.proclaim("ready")
+            await asyncio.sleep(3)
+            assert (await client.get(leadership.key)).value == b"ready"

@@ -1,0 +1,93 @@
+"""What locks and mirrors do, and what calls report, while the cluster has no quorum."""
+
+import asyncio
+import math
+
+import pytest
+from kvclient.errors import KvError, NoLeader, Unavailable
+
+from tests.client.recipes import holders
+from tests.virtual.faulty import FaultyCluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("outage", ["no quorum", "no node", "silence"])
+async def test_every_wait_for_a_lock_ends_in_time_and_leaves_no_key(tmp_path, outage, is_queued, exactly_once):
+    async with FaultyCluster(tmp_path) as cluster:
+        client = cluster.client(timeout=5, exactly_once=exactly_once)
+        first = client.lock("door", ttl=600)
+        await first.acquire()
+        kinds = ("lock", "semaphore", "reader", "writer", "leader")
+        waiters = [holders.create(client, kind, "door", 600, is_blocking=False) for kind in kinds]
+        waits = [waiter.acquire(timeout=1) for waiter in waiters]
+        if is_queued:
+            waits = list(map(asyncio.create_task, waits))
+            await asyncio.sleep(0.5)
+
+        down = cluster.followers if outage == "no quorum" else cluster.node_ids
+        await (cluster.cut_power if outage == "silence" else cluster.kill)(*down)
+        async with asyncio.timeout(1.8):
+            outcomes = await asyncio.gather(*waits, return_exceptions=True)
+        assert all(outcome is False if is_queued else isinstance(outcome, KvError) for outcome in outcomes), outcomes
+
+        await cluster.restart(*down)
+        await cluster.settled()
+        await asyncio.sleep(5)
+        assert [kv.key for kv in await client.get("door/", prefix=True)] == [first.key]
+
+
+@pytest.mark.parametrize("wait_s", [0, 0.01, 1])
+async def test_short_wait_for_a_free_lock_gets_past_a_silent_follower(tmp_path, wait_s):
+    async with FaultyCluster(tmp_path) as cluster:
+        client = cluster.client(*cluster.followers, cluster.leader, timeout=5)
+        with cluster.network.cut(cluster.links(cluster.followers[0])):
+            assert await client.lock("door").acquire(timeout=wait_s)
+
+
+async def test_serializable_mirror_starts_from_a_lone_node_and_catches_up(tmp_path):
+    async with FaultyCluster(tmp_path) as cluster:
+        await cluster.client().put_many({f"config/{number}": "old" for number in range(120)})  # two pages
+        async with cluster.client().mirror("config/", serializable=True) as mirror:
+            assert mirror.error is None
+            assert mirror.staleness < 1
+        await asyncio.sleep(1)
+        await cluster.kill(1, 2)
+
+        client = cluster.client(timeout=5)
+        async with asyncio.timeout(2):
+            mirror = await client.mirror("config/", serializable=True)
+        for _ in range(15):
+            assert list(mirror.values()) == [b"old"] * 120
+            assert isinstance(mirror.error, KvError)
+            assert mirror.staleness == math.inf
+            await asyncio.sleep(1)
+        with pytest.raises(NoLeader):
+            await client.mirror("config/")
+
+        await cluster.restart(1)
+        await until(lambda: mirror.error is None and mirror.staleness < 10)
+        assert await mirror.wait_for((await client.put("config/0", "new")).revision, timeout=1)
+        assert mirror["0"] == b"new"
+
+
+@pytest.mark.parametrize("knows_leader", [False, True])
+async def test_client_stops_reporting_no_leader_once_no_node_is_left(tmp_path, knows_leader):
+    async with FaultyCluster(tmp_path) as cluster:
+        leader = cluster.leader
+        client = cluster.client(*(cluster.node_ids if knows_leader else cluster.followers), timeout=5)
+        await client.put("k", "")
+        await asyncio.sleep(1)
+        calls = (lambda: client.get("k"), lambda: client.put("k", ""), client.members)
+        await cluster.kill(*cluster.followers)
+        for call in calls:
+            with pytest.raises(KvError):
+                await call()
+
+        await cluster.kill(leader)
+        for call in calls:
+            with pytest.raises(Unavailable, match="cannot connect"):
+                await call()

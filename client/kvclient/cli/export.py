@@ -79,7 +79,8 @@ def export(
     """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
     Reads at a single revision and writes to FILE or standard output. FILE is replaced only by a complete export. Only
-    its owner can read a new one. If there are no keys, an existing FILE stays, and the exit code is 1.
+    its owner can read a new one, and an existing one keeps its owner, group, mode and ACL. If there are no keys, an
+    existing FILE stays, and the exit code is 1.
 
     In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
     is impossible, or FILE is malformed, it is left as it is and the exit code is 3.
@@ -213,7 +214,7 @@ def _export_tree(
         fail(ExitCode.FAILED, f"{file} was left as it is: {error}" if existing else str(error))
 
     if result.data != existing:
-        with files.open_output(file, keep_mode=bool(existing)) as output:
+        with files.open_output(file) as output:
             output.write(result.data)
             output.flush()
     for key in result.removed_mappings:

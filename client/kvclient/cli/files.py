@@ -3,10 +3,11 @@
 import errno
 import os
 import shutil
+import stat
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Final
 
@@ -16,6 +17,8 @@ from kvclient.cli.common import ExitCode, fail
 
 _SPOOL_MEMORY_BYTES: Final = 16 << 20  # a larger copy of a pipe goes to disk
 _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
+# The extended attributes that decide who may use a file.
+_ACCESS_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl", "security.selinux")
 
 
 @contextmanager
@@ -46,11 +49,10 @@ def _is_stream(path: str) -> bool:
 
 
 @contextmanager
-def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
+def open_output(path: str) -> Iterator[IO[bytes]]:
     """Open `path` for writing. A regular file is replaced only if the block succeeds; a stream is written directly.
 
-    Args:
-        keep_mode: Keep the permissions of the existing file, instead of letting only the owner read it.
+    Only its owner can read a new file. An existing file keeps its owner, group, mode and ACL.
     """
     if path in _STANDARD_OUTPUT:
         yield click.open_file("-", "wb")
@@ -61,15 +63,18 @@ def open_output(path: str, *, keep_mode: bool = False) -> Iterator[IO[bytes]]:
             with open(path, "wb") as stream:
                 yield stream
         else:
-            with _replacing(target, keep_mode=keep_mode) as output:
+            with _replacing(target) as output:
                 yield output
     except OSError as error:
         fail(ExitCode.FAILED, f"cannot write {path}: {error.strerror}")
 
 
 @contextmanager
-def _replacing(path: Path, *, keep_mode: bool) -> Iterator[IO[bytes]]:
-    """Yield a temporary file, and then rename it to `path`, or copy it there if the directory is not writable."""
+def _replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yield a temporary file, and then rename it to `path`.
+
+    It is copied into `path` instead if the directory is not writable, or if a rename would change who has access.
+    """
     uses_rename = os.access(path.parent, os.W_OK) or not path.exists()
     descriptor, name = tempfile.mkstemp(dir=path.parent if uses_rename else None, prefix=".kv-export-")
     temporary = Path(name)  # only its owner can read it
@@ -77,26 +82,61 @@ def _replacing(path: Path, *, keep_mode: bool) -> Iterator[IO[bytes]]:
         with open(descriptor, "wb") as output:
             yield output
             output.flush()
-            if uses_rename:
-                _copy_permissions(path, descriptor, keep_mode=keep_mode)
+            if uses_rename and path.exists():
+                uses_rename = _copy_permissions(path, descriptor)
             os.fsync(descriptor)
         if uses_rename:
             _move(temporary, path)
         else:
+            _refuse_planted_file(path)
             _overwrite(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
 
 
-def _copy_permissions(path: Path, descriptor: int, *, keep_mode: bool) -> None:
-    """Give the open file `descriptor` the owner of `path` if possible, and with `keep_mode` its mode too."""
-    if sys.platform != "win32" and path.exists():
-        old_status = path.stat()
-        with suppress(OSError):  # root may be replacing the file of a service
-            os.fchown(descriptor, old_status.st_uid, old_status.st_gid)
-        if keep_mode:
-            with suppress(OSError):  # some file systems have no modes
-                os.fchmod(descriptor, old_status.st_mode)
+if sys.platform == "linux":
+
+    def _copy_permissions(path: Path, descriptor: int) -> bool:
+        """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked."""
+        status = path.stat()
+        try:
+            os.fchown(descriptor, status.st_uid, status.st_gid)
+            for name in _ACCESS_ATTRIBUTES:
+                value = _read_attribute(path, name)
+                if value == _read_attribute(descriptor, name):
+                    continue
+                if value is None:
+                    os.removexattr(descriptor, name)  # it was inherited from the directory
+                else:
+                    os.setxattr(descriptor, name, value)
+            if os.fstat(descriptor).st_mode != status.st_mode:  # an ACL sets the mode, and a new mode can alter the ACL
+                os.fchmod(descriptor, status.st_mode)
+        except OSError:
+            return False
+        return True
+
+    def _read_attribute(file: Path | int, name: str) -> bytes | None:
+        try:
+            return os.getxattr(file, name)
+        except OSError as error:
+            if error.errno in (errno.ENODATA, errno.ENOTSUP):
+                return None
+            raise
+
+else:
+
+    def _copy_permissions(_path: Path, _descriptor: int) -> bool:
+        """Return False, because Python can read ACLs only on Linux."""
+        return False
+
+
+def _refuse_planted_file(path: Path) -> None:
+    """Refuse a stranger's file in a directory such as /tmp, where anyone could create it to read the export."""
+    if sys.platform != "win32":
+        directory = path.parent.stat()
+        is_public = directory.st_mode & stat.S_ISVTX and directory.st_mode & stat.S_IWOTH
+        if is_public and path.stat().st_uid not in (os.geteuid(), directory.st_uid):
+            raise PermissionError(errno.EPERM, "it is another user's file in a public directory; choose another name")
 
 
 def _move(source: Path, path: Path) -> None:
@@ -115,16 +155,15 @@ def _overwrite(source: Path, path: Path) -> None:
     contents have been overwritten.
     """
     old_size = path.stat().st_size
-    with source.open("rb") as contents:
+    with source.open("rb") as contents, path.open("r+b") as output:
         contents.seek(old_size)
         try:
-            with path.open("ab") as output:
-                shutil.copyfileobj(contents, output)
+            with path.open("ab") as tail:
+                shutil.copyfileobj(contents, tail)
         except BaseException:
             os.truncate(path, old_size)
             raise
         contents.seek(0)
-        with path.open("r+b") as output:
-            shutil.copyfileobj(contents, output)
-            output.truncate()
-            os.fsync(output.fileno())
+        shutil.copyfileobj(contents, output)
+        output.truncate()
+        os.fsync(output.fileno())

@@ -96,14 +96,18 @@ def test_import_does_not_make_a_temporary_key_permanent(cli, client):
     ]
 
 
-@pytest.mark.parametrize("exists", [False, True])
-def test_exported_file_is_private(cli, tmp_path, exists):
-    file = tmp_path / "keys.jsonl"
-    if exists:
-        file.touch()
-        file.chmod(0o644)
-    cli.ok("export", "", str(file))
+@pytest.mark.parametrize("file_format", formats.WRITABLE)
+def test_new_file_is_private_and_an_existing_one_keeps_its_mode(cli, client, file_format):
+    file = Path(f"keys.{file_format}")
+    client.put("k", "1")
+    cli.ok("export", "", file.name)
     assert file.stat().st_mode & 0o777 == 0o600
+    file.chmod(0o640)
+    client.put("k", "2")
+    for existing in (file.read_text(), ""):
+        file.write_text(existing)
+        cli.ok("export", "", file.name)
+        assert file.stat().st_mode & 0o777 == 0o640
 
 
 def test_export_warns_when_prefix_matches_nothing(cli, client):
@@ -181,7 +185,7 @@ def test_profile_is_laid_over_the_first_document(cli, client):
 def test_later_file_wins_in_one_revision(cli, client):
     Path("base.yaml").write_text("db: {host: a, port: 1, password: x}\ncache: {size: 1}\n")
     Path("prod.json").write_text('{"db/host": "b", "db": {"password": null}, "cache": false}')
-    cli.ok("import", "base.yaml", "prod.json", "--prefix", "app/")
+    assert cli("import", "base.yaml", "prod.json", "--prefix", "app/").code == 0
     assert contents(client) == {"app/db/host": "b", "app/db/port": "1", "app/cache": "false"}
     assert revision(client) == 2
 
@@ -191,7 +195,7 @@ def test_export_onto_layers_writes_only_the_differences(cli, client):
     Path("base.yaml").write_text(base)
     Path("prod.yaml").write_text("db:\n  host: b # why\n")
     layers = ("base.yaml", "prod.yaml")
-    cli.ok("import", *layers, "--prefix", "app/")
+    assert cli("import", *layers, "--prefix", "app/").code == 0
     client.put_many({"app/db/host": "c", "app/tag": "1.3", "app/labels/x.org/b": "web"})
     client.delete("app/db/port")
     client.delete("app/probe/path")
@@ -309,6 +313,10 @@ def test_slips_change_no_key_and_no_file(cli, client):
         "export app/ app.yaml --rev 99",
         "export app/ app.yaml --rev ''",
         "export app/ ''",
+        "export app/ --prefix app.yaml",
+        "export --prefix app/ ''",
+        "export --prefix app/ .",
+        "export --prefix binary/ --prefix app/ app.yaml",
         "export app/ app.toml",
         "export app/ missing/app.yaml",
         "export app/ /dev/full",

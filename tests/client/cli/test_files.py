@@ -1,0 +1,86 @@
+"""An export onto an existing file changes nobody's access to it, with real users, groups and ACLs."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from tests.waiting import WAIT_S
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("setfacl"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+]
+
+APP, EXPORTER, STRANGER, USERS = range(61001, 61005)  # ids of users and groups
+
+# It changes its user after the imports, because other users may be unable to read this Python.
+WRITER = f"""
+import contextlib, os, sys
+from kvclient.cli.files import open_output
+
+user, *paths = sys.argv[1:]
+os.setgroups([{APP}])
+os.setgid({USERS})
+os.setuid(int(user))
+for path in paths:
+    with contextlib.suppress(SystemExit), open_output(path) as output:
+        output.write(b"new and longer")
+"""
+
+
+@pytest.fixture
+def directory():
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:  # other users cannot enter `tmp_path`
+        yield Path(name)
+
+
+def write_as(user, paths):
+    """Write each file, and return the error messages."""
+    command = [sys.executable, "-c", WRITER, str(user), *paths]
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=WAIT_S).stderr
+
+
+@pytest.mark.parametrize("user", [0, EXPORTER])
+@pytest.mark.parametrize("has_default_acl", [False, True])
+def test_nobody_gains_or_loses_access(directory, user, has_default_acl):
+    directory.chmod(0o777)
+    may_write = {}
+    for owner, group, mode, has_acl in product([APP, EXPORTER], [APP, STRANGER], [0o660, 0o640, 0o620], [False, True]):
+        path = directory / f"{owner}-{group}-{mode:o}-{has_acl}"
+        path.write_text("old")
+        os.chown(path, owner, group)
+        path.chmod(mode)
+        if has_acl:
+            subprocess.run(["setfacl", "-m", f"u:{EXPORTER}:rw", path], check=True)
+        may_write[path] = user in (0, owner) or has_acl or (group, mode) == (APP, 0o660)
+    if has_default_acl:
+        subprocess.run(["setfacl", "-dm", f"u:{STRANGER}:rw", directory], check=True)
+    list_access = ["getfacl", "-np", *may_write]
+    access = subprocess.check_output(list_access, text=True)
+    inodes = {path: path.stat().st_ino for path in may_write}
+
+    errors = write_as(user, may_write)
+
+    assert subprocess.check_output(list_access, text=True) == access
+    assert set(directory.iterdir()) == set(may_write)
+    for path, is_allowed in may_write.items():
+        assert path.read_text() == ("new and longer" if is_allowed else "old"), path
+        assert (path.name in errors) != is_allowed
+        if user == 0 or path.name.startswith(f"{EXPORTER}-{APP}"):
+            assert path.stat().st_ino != inodes[path], "it is replaced in one step"
+
+
+def test_file_that_a_stranger_planted_in_a_public_directory_is_refused(directory):
+    directory.chmod(0o1777)
+    path = directory / "keys.jsonl"
+    path.touch()
+    path.chmod(0o666)
+    os.chown(path, STRANGER, STRANGER)
+    assert path.name in write_as(EXPORTER, [path])
+    assert not path.read_text()

@@ -820,6 +820,7 @@ class AsyncClient(Generic[V]):
             unchanged_since: The `base_revision` of a dry run. The call then writes exactly that plan, or nothing.
             atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
                 are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one transaction.
+                Such steps are also used if writes to other keys of the prefix, as with a TTL, reject the transaction.
             timeout: Time limit per request in seconds.
 
         Raises:

@@ -6,7 +6,7 @@ etcd's reads and transactions.
 
 - A *guard* is a comparison that rejects the transaction if something that the plan has read has changed since.
 - A *blind* write overwrites a key whatever its value. Its guard requires only that the key has no lease.
-- A *step* is one of several transactions that commit a plan that is too large for a single transaction.
+- A *step* is a transaction that guards only the keys that it writes. A large plan takes several.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -251,12 +251,7 @@ class Planner:
 
         if attempt.plan.base_revision != current:
             attempt = await self._plan_again(attempt.plan)
-        try:
-            return await self._commit_atomically(attempt)
-        except PlanTooLarge:
-            if atomic:
-                raise
-        return await self._commit_in_steps(attempt.plan)
+        return await self._commit(attempt, atomic=atomic)
 
     async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
@@ -314,17 +309,29 @@ class Planner:
             raise self._conflict(plan, f"'{to_printable(first_key)}'")
         return attempt
 
-    async def _commit_atomically(self, attempt: _Attempt) -> Plan:
-        """Commit in one transaction. Whenever a guard fails, plan again and retry, until the timeout."""
+    async def _commit(self, attempt: _Attempt, *, atomic: bool) -> Plan:
+        """Commit in one transaction. Whenever a guard fails, plan again and retry, until the timeout.
+
+        Unless `atomic`, go on in steps if the transaction is too large, or if writes to other keys of the range have
+        rejected it. Leased keys that appear in ever new gaps would reject each retry too.
+        """
         first_plan = attempt.plan
         deadline = monotonic() + self._reader.timeout_s
         while attempt.plan.differences:
-            response = await self._send(attempt, self._build_txn(attempt))
+            try:
+                response = await self._send(attempt, self._build_txn(attempt))
+            except PlanTooLarge:
+                if atomic:
+                    raise
+                return await self._commit_in_steps(attempt.plan)
             if response is not None:
                 return self._committed_plan(attempt, response)
-            if monotonic() > deadline:
-                raise self._conflict(first_plan, "a key")
+
             attempt = await self._plan_again(first_plan)
+            if self._scope.range_end and not atomic:
+                return await self._commit_in_steps(attempt.plan)
+            if monotonic() > deadline:
+                raise self._too_busy() if self._scope.range_end else self._conflict(first_plan, "a key")
         return attempt.plan
 
     def _committed_plan(self, attempt: _Attempt, response: rpc.TxnResponse) -> Plan:
@@ -439,6 +446,13 @@ class Planner:
         message = (
             f"{subject} changed after revision {plan.base_revision}, so the plan was not written; "
             "review the changes and try again"
+        )
+        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+
+    def _too_busy(self) -> PlanConflict:
+        message = (
+            f"other keys under the prefix, such as keys with a TTL, kept changing for {self._reader.timeout_s:g} s, so "
+            "the plan was not written; check only the keys that it writes with --in-steps, or in Python atomic=False"
         )
         return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
 

@@ -37,7 +37,9 @@ SHOW_VALUES_OPTION: Final = click.option(
     help="Show values, which may be secret, even if the output is not a terminal.",
 )
 IN_STEPS_OPTION: Final = click.option(
-    "--in-steps", is_flag=True, help="If the changes do not fit in one transaction, write them in several."
+    "--in-steps",
+    is_flag=True,
+    help="If the changes are too large or the folder too busy for one transaction, allow several.",
 )
 
 

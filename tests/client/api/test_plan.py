@@ -1,5 +1,6 @@
 """The plans of `put_many` and `rollback`, against kvstore and etcd."""
 
+from functools import partial
 from itertools import product
 
 import pytest
@@ -92,6 +93,33 @@ def test_locks_that_keep_coming_and_going_stop_a_plan_at_most_once_each(client, 
     races += [swap_locks] * 4
     assert client.put_many({"a/1": "new", "a/2": "new"}, prune="a/").revision
     assert races
+
+
+@pytest.mark.parametrize("call", ["rollback", "put_many"])
+def test_temporary_keys_in_ever_new_places_stop_only_an_atomic_plan(client, races, monkeypatch, call):
+    good = {f"hosts/{number}/config": "good" for number in range(20)}
+    client.put_many(good)
+    client.put_many(dict.fromkeys(good, "bad"))
+    numbers = iter(range(20))
+    races += [lambda other: other.put(f"hosts/{next(numbers)}/alive", "1", ttl=600)] * 20
+    monkeypatch.setattr("kvclient.api.plan.monotonic", lambda: -len(races) * WAIT_S / 3)  # each attempt takes time
+    calls = {
+        "rollback": partial(client.rollback, "hosts/", prefix=True, timeout=WAIT_S),
+        "put_many": partial(client.put_many, good, prune="hosts/", timeout=WAIT_S),
+    }
+
+    with pytest.raises(PlanConflict, match="--in-steps"):
+        calls[call]()
+    assert "good" not in contents(client).values()
+    assert len(calls[call](atomic=False).revisions) == 1
+    assert good.items() < contents(client).items()
+    assert races
+
+
+def test_new_permanent_key_stops_a_small_plan_even_if_steps_are_allowed(client, races):
+    races.append(lambda other: other.put("a/theirs", "1"))
+    with pytest.raises(PlanConflict, match="a/theirs"):
+        client.put_many({"a/k": "1"}, prune="a/", atomic=False)
 
 
 def test_without_a_preview_a_busy_key_is_overwritten_but_keeps_a_lease(client, races):

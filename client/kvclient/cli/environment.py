@@ -38,8 +38,8 @@ def exec_(
     and digits: under app/, the key app/db/host is DB_HOST. It overrides an inherited variable. A FOLDER that ends with
     a letter or digit is completed with "/".
 
-    If several folders set a variable, the last one wins. Exits with 1 if a FOLDER has no usable key, and with 3 if two
-    keys of one FOLDER would have the same name.
+    If several folders set a variable, the last one wins. A FOLDER without a usable key gives a warning. Exits with 1
+    if no FOLDER has one, and with 3 if two keys of one FOLDER would have the same name.
 
     Variables can make most programs run other code, so trust whoever can write to FOLDER as you trust COMMAND. A key is
     left out, with a warning, if its value has a zero byte or takes 128 KiB, or if it would set PATH, LD_PRELOAD,
@@ -84,6 +84,7 @@ def _read_variables(client: Client, folders: Sequence[bytes], to_name: Callable[
     """Read all folders at one revision, and return the variables. Later folders override earlier folders."""
     revision = client.get(folders[0], prefix=True, count_only=True).revision
     kv_by_name: dict[str, KeyValue] = {}
+    empty_folders = []
     for folder in folders:
         folder_kvs: dict[str, KeyValue] = {}
         for name, kv in _name_usable_keys(client.scan(folder, revision=revision), folder, to_name):
@@ -92,8 +93,14 @@ def _read_variables(client: Client, folders: Sequence[bytes], to_name: Callable[
                 fail(ExitCode.FAILED, f"{keys} would both be {name}; rename one")
             folder_kvs[name] = kv
         if not folder_kvs:
-            fail(ExitCode.NEGATIVE_RESULT, f"no usable key begins with {preview(folder)}, so the command was not run")
+            empty_folders.append(preview(folder))
         kv_by_name |= folder_kvs
+
+    if empty_folders:
+        problem = f"no usable key begins with {' or '.join(empty_folders)}"
+        if not kv_by_name:
+            fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so the command was not run")
+        print_error(f"warning: {problem}")
     return {name: _decode(kv.value) for name, kv in kv_by_name.items()}
 
 

@@ -38,8 +38,15 @@ def test_unsafe_keys_are_named_and_left_out(cli, variables):
     assert all(key in result.err for key in unsafe)
 
 
-def test_empty_folder_or_colliding_names_run_nothing(cli, variables):
-    cli.ok("put", "a/db/host", "1")
+@pytest.mark.parametrize(("full", "empty"), [("base/", "prod/"), ("prod/", "base/")])
+def test_empty_folder_beside_another_is_only_a_warning(cli, variables, full, empty):
+    cli.ok("put", f"{full}port", "1")
+    result = cli("exec", "--prefix", "base/", "--prefix", "prod/", "--", "true")
+    assert (result.code, variables) == (0, {"PORT": "1"})
+    assert (empty in result.err, full in result.err) == (True, False)
+
+
+def test_only_empty_folders_or_colliding_names_run_nothing(cli, variables):
     arguments = ("exec", "--prefix", "a/", "--prefix", "b/", "--", "true")
     assert cli(*arguments).code == ExitCode.NEGATIVE_RESULT
     cli.ok("put", "b/db.host", "2")
@@ -87,7 +94,7 @@ def test_pydantic_settings_reads_what_the_file_says(cli, variables, monkeypatch)
         main_db: Database
 
     text = b"main_db: {pool_size: 0x10, password: null, uses_tls: False, extras: [True, 0.00001, Null, 'null']}"
-    cli.ok("import", "--format", "yaml", "--prefix", "app/", stdin=text)
+    assert cli("import", "--format", "yaml", "--prefix", "app/", stdin=text).code == 0
     cli.ok("exec", "--prefix", "app/", "--separator", "__", "--", "true")
     for name, value in variables.items():
         monkeypatch.setenv(name, value)

@@ -85,9 +85,9 @@ class Settings:
         return click.get_current_context().with_resource(client)
 
     def connection_options(self) -> str:
-        """Return the options, quoted for a shell, that reach this cluster as this user. They include no password.
+        """Return the options, quoted for a shell, that reach this cluster. They include no password.
 
-        Values from the environment and defaults are included too, because another shell may have other variables.
+        The endpoints are always included, because the variables of another shell may name another cluster.
         """
         urls = [parse_endpoints(url)[0] if url_scheme(url) == "unix" else url for url in split_urls(self.endpoints)]
         return shlex.join(["--endpoints", ",".join(urls), *self.credentials.public_arguments()])

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, Unpack
 
 import click
+from click.core import ParameterSource
 
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
@@ -34,6 +35,7 @@ class CredentialOptions:
     key: str | None = None
     user: str | None = field(default=None, repr=False)  # may include the password
     password_file: str | None = None
+    on_command_line: frozenset[str] = frozenset()  # the names of the fields above that were given as options
 
     def connect(
         self, client_class: type[_AnyClient], endpoints: str | Iterable[str], **options: Unpack[ClientOptions]
@@ -55,12 +57,20 @@ class CredentialOptions:
             raise click.UsageError(str(error)) from None
 
     def public_arguments(self) -> list[str]:
-        """Return these options as arguments for a suggested command line: with absolute paths, and no password."""
-        arguments = ["--user", self.user.partition(":")[0]] if self.user else []
-        files = {"--cacert": self.cacert, "--cert": self.cert, "--key": self.key, "--password-file": self.password_file}
-        for flag, path in files.items():
-            if path and os.path.isfile(path):  # a pipe cannot be read again
-                arguments += [flag, os.path.abspath(path)]
+        """Return these options as arguments for a suggested command line: with absolute paths, and no password.
+
+        Those from the environment are left out, because they would override the variables of whoever runs the command.
+        """
+        arguments = []
+        files = {"cacert": self.cacert}
+        if "cert" in self.on_command_line:
+            files |= {"cert": self.cert, "key": self.key}
+        if self.user and "user" in self.on_command_line:
+            arguments += ["--user", self.user.partition(":")[0]]
+            files["password_file"] = self.password_file
+        for name, path in files.items():
+            if name in self.on_command_line and path and os.path.isfile(path):  # a pipe cannot be read again
+                arguments += [_flag_of(name), os.path.abspath(path)]
         return arguments
 
     @functools.cached_property
@@ -85,11 +95,17 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def wrapper(*arguments: Any, **options: Any) -> None:
-        credentials = CredentialOptions(**{name: options.pop(name) for name in _OPTIONS})
+        source_of = click.get_current_context().get_parameter_source
+        given = frozenset(name for name in _OPTIONS if source_of(name) is ParameterSource.COMMANDLINE)
+        credentials = CredentialOptions(**{name: options.pop(name) for name in _OPTIONS}, on_command_line=given)
         command(*arguments, credentials=credentials, **options)
 
     for name, help_text in reversed(_OPTIONS.items()):
-        flag = f"--{name.replace('_', '-')}"
+        flag = _flag_of(name)
         metavar = "NAME" if name == "user" else "FILE"
         click.option(flag, envvar=f"KV_{name.upper()}", show_envvar=True, metavar=metavar, help=help_text)(wrapper)
     return wrapper
+
+
+def _flag_of(name: str) -> str:
+    return f"--{name.replace('_', '-')}"

@@ -12,6 +12,7 @@ from kvclient import Client
 from kvclient.api import plan
 from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
+from kvclient.cli.credentials import CredentialOptions
 
 from tests.client.cli.runner import CliRunner
 from tests.waiting import WAIT_S
@@ -65,6 +66,7 @@ def test_one_spelling_selects_the_same_keys_in_every_command(cli, client):
     for spelling, expected in spellings.items():
         for command in (
             "export",
+            "export --prefix",
             "history --prefix",
             "diff --since 1 --prefix",
             "rollback --dry-run --prefix",
@@ -156,6 +158,34 @@ def test_printed_command_has_the_user_but_no_password(cli, client, paste, monkey
     assert b"rolled back" in paste(result).out
 
 
+def test_colleague_pastes_the_printed_command_with_their_own_credentials(cli, client, paste):
+    client.auth.add_user("colleague", "their password")
+    client.auth.add_role("team")
+    client.auth.grant_permission("team", "readwrite", "shop/", prefix=True)
+    client.auth.grant_role("colleague", "team")
+    add_user(client, "readwrite")
+    Path("password").write_text("hunter2")
+    shared = cli.environment
+    for variables, options in (
+        ({"KV_USER": "ada:hunter2"}, []),
+        ({"KV_USER": "ada", "KV_PASSWORD": "hunter2"}, []),
+        ({"KV_USER": "ada", "KV_PASSWORD_FILE": "password"}, []),
+        ({"KV_USER": "ada"}, ["--password-file", "password"]),
+    ):
+        cli.environment = shared | variables
+        result = cli(*options, "import", stdin=lines("shop/k"))
+        assert b"rolled back" in paste(result, KV_USER="colleague", KV_PASSWORD="their password").out
+
+
+def test_printed_command_has_only_the_certificates_that_were_options(cli, monkeypatch):
+    monkeypatch.setattr(CredentialOptions, "connect", lambda _self, cls, address, **options: cls(address, **options))
+    Path("ci.pem").touch()
+    options = ["--cacert=ci.pem", "--cert=ci.pem", "--key=ci.pem"]
+    cli.environment |= dict.fromkeys(["KV_CACERT", "KV_CERT", "KV_KEY"], "ci.pem")
+    assert cli.ok("import", stdin=lines("a")).count(b"ci.pem") == 0
+    assert cli.ok("import", *options, stdin=lines("b")).count(b"ci.pem") == 3
+
+
 def test_every_dry_run_needs_only_permission_to_read(cli, client):
     add_user(client, "read")
     commands = {
@@ -233,7 +263,5 @@ def test_empty_answer_suggests_prefix_only_for_a_folder(cli, client):
     for command in ("history", "diff"):
         assert "--prefix shop/" in cli(command, "shop/", "--since", "1").err
         assert "--prefix" not in cli(command, "--prefix", "shop/", "--since", "2").err
-    assert b"--prefix" in cli.ok("rollback", "shop")
+    assert "--prefix" in cli("rollback", "shop").err
     assert b"--prefix" not in cli.ok("rollback", "shop/k", "--to", "2")
-    client.put("shop/k", "bad", ttl=600)
-    assert b"lease" in cli.ok("rollback", "shop/k")

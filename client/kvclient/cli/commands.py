@@ -361,6 +361,8 @@ def watch(
     check_command(command)  # also catches a range end, which etcdctl's watch takes in this position
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")
+    if not prefix and (hint := prefix_hint(key)):
+        print_error(f"warning: watching only the key {preview(key)}{hint}")
 
     client = settings.connect(spreads=not keep_endpoint_order)
     with (

@@ -224,11 +224,10 @@ def _export_tree(
 
 
 def _report_no_keys(prefix: bytes, file: str) -> None:
-    """Handle an export without keys: exit rather than empty an existing file, and otherwise at most warn."""
+    """Handle an export without keys: exit rather than empty an existing file, and otherwise warn."""
     if files.has_contents(file):
         fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
-    if prefix:  # the user may have passed a file name as PREFIX
-        print_error(f"no key to export begins with {preview(prefix)}")
+    print_error(f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export")
 
 
 @click.command(name="import")

@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from kvclient.api.history import Moment, format_time, parse_moment
+from kvclient.api.plan import Plan
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, plans, render, undo
 from kvclient.cli.common import (
@@ -22,7 +23,7 @@ from kvclient.cli.common import (
     print_error,
     to_folder,
 )
-from kvclient.errors import Compacted
+from kvclient.errors import Compacted, NotFound
 from kvclient.model.keys import to_printable
 
 _FOLDER_OPTION: Final = click.option(
@@ -140,9 +141,8 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
         render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:
         plans.print_differences(result)
-    hint = "" if prefix else prefix_hint(key)
-    if hint and not result.differences:
-        print_error(f"no difference in the key {preview(key)}{hint}")
+    if not result.differences and not _exists(client, key, prefix=prefix):
+        print_error(f"no difference, and {_describe_absent(key, prefix=prefix)}")
 
 
 @click.command()
@@ -184,8 +184,9 @@ def rollback(
     --to undoes every change after a moment. --change undoes only those that it names, and is refused if one of their
     keys has another value by now.
 
-    Exits with 1 if you decline, with 3 if the keys changed meanwhile or the transaction would be too large, and with 4
-    if only some steps were written.
+    Exits with 1 if you decline, if KEY has no change to undo, or if it exists neither now nor at the moment of --to.
+    Exits with 3 if the keys changed meanwhile or the transaction would be too large, and with 4 if only some steps were
+    written. If the keys already have the values that --to or --change asks for, that is a success.
 
     A MOMENT is a revision, an ISO 8601 time, or a duration ago.
 
@@ -203,7 +204,14 @@ def rollback(
 
     client = settings.connect()
     roll_back = partial(client.rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
-    plan = roll_back(to, dry_run=True)
+    try:
+        plan = roll_back(to, dry_run=True)
+    except (Compacted, NotFound) as error:
+        hint = "" if prefix else prefix_hint(key)
+        fail(ExitCode.FAILED, settings.explain(error) + hint)
+    if not plan.differences:
+        _check_already_restored(client, key, plan, prefix=prefix, has_target=to is not None or bool(changes))
+
     target = f" to revision {plan.to}" if plan.to else ""
     question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))}{target}?"
     commit = partial(roll_back, plan.to)
@@ -218,13 +226,28 @@ def rollback(
         command = undo.undo_command(settings, key, plan.revisions, prefix=prefix)
         click.echo(f"rolled back in revision {plan.revision}; to undo: {command}")
     elif not plan.differences:
-        detail = f" under '{preview(key)}'" if prefix else _explain_unchanged(client, key)
-        click.echo(f"nothing to roll back{detail}")
+        click.echo("nothing to roll back")
 
 
-def _explain_unchanged(client: Client, key: bytes) -> str:
-    """Return a hint on why a rollback of one key changed nothing, to append to the message. It may be empty."""
-    (kv,) = client.get_many([key])
-    if kv is None:
-        return "; for the keys of a folder, add --prefix"
-    return "; a key with a TTL or a lease is left alone" if kv.lease else ""
+def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: bool, has_target: bool) -> None:
+    """Exit unless a plan is empty because the keys already have the values that `--to` or `--change` asks for."""
+    is_name_known = plan.to is None  # --change has found it in the history
+    if not is_name_known and not _exists(client, key, prefix=prefix):
+        fail(ExitCode.NEGATIVE_RESULT, f"nothing to roll back: {_describe_absent(key, prefix=prefix)}")
+    is_only_key_leased = bool(plan.leased_keys) and not prefix
+    if is_only_key_leased or not has_target:
+        reason = "a key with a TTL or a lease is left alone"
+        fail(ExitCode.NEGATIVE_RESULT, f"nothing to roll back for '{preview(key)}': {reason}")
+
+
+def _exists(client: Client, key: bytes, *, prefix: bool) -> bool:
+    if prefix:
+        return client.get(key, prefix=True, count_only=True).count > 0
+    return client.get(key) is not None
+
+
+def _describe_absent(key: bytes, *, prefix: bool) -> str:
+    if prefix:
+        return f"no key begins with '{preview(key)}'; check the name with ls, or for a single key leave out --prefix"
+    hint = prefix_hint(key) or "; check the name with ls, or for a folder add --prefix"
+    return f"there is no key '{preview(key)}'{hint}"

@@ -13,6 +13,7 @@ from kvclient.cli.common import (
     Settings,
     fail,
     fail_on_errors,
+    print_error,
     revision_option,
     run_writes,
 )
@@ -94,6 +95,8 @@ def disarm(settings: Settings) -> None:
     alarms = client.maintenance.alarms()
     run_writes(settings, [partial(client.maintenance.disarm, item) for item in alarms])
     render.print_alarms(alarms, settings.output)
+    if not alarms:
+        print_error("no alarm was active")
 
 
 @click.command()

@@ -35,6 +35,7 @@ from kvclient.cli.common import (
     revision_option,
     to_folder,
 )
+from kvclient.cli.formats.pitfalls import warn_of_blank_overrides, warn_of_losses
 from kvclient.cli.formats.tree import Table
 from kvclient.cli.processes import interrupt_on_termination
 from kvclient.errors import KvError, PartlyApplied
@@ -292,20 +293,29 @@ def import_(
     name = " with ".join(source.name for source in sources)
 
     values: dict[bytes, bytes] = {}
+    loss_warning = None
     streamed_line_count = 0
     can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
     if can_stream:
         with _reading(name):  # parse the whole file first, so that a malformed line prevents all writes
             streamed_line_count = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
     else:
-        values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
+        values, loss_warning = _merge_sources(sources, folder, document)
 
     if streamed_line_count:
         pairs = _reread_lines(sources[0], folder, streamed_line_count)
         tally = _import_stream(settings, pairs, streamed_line_count, dry_run=dry_run, show_values=show_values)
     elif values:
         tally = _import_at_once(
-            settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, show_values=show_values, in_steps=in_steps
+            settings,
+            values,
+            folder,
+            loss_warning=loss_warning,
+            prune=prune,
+            yes=yes,
+            dry_run=dry_run,
+            show_values=show_values,
+            in_steps=in_steps,
         )
     elif prune:
         fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
@@ -347,6 +357,22 @@ def _open_source(path: str, file_format: str | None) -> _Source:
     return _Source(name, file, file_format)
 
 
+def _merge_sources(
+    sources: list[_Source], folder: bytes, document: int | None
+) -> tuple[dict[bytes, bytes], str | None]:
+    """Read the files as layers. Return their keys and values, and any warning about what those cannot hold."""
+    layers: list[formats.Layer] = []
+    typed_trees = {}
+    for source in sources:
+        layer = _read_layer(source, folder, document)
+        for warning in warn_of_blank_overrides(layers, layer):
+            print_error(f"warning: {source.name}: {warning}")
+        layers.append(layer)
+        if layer.tree is not None and source.file_format != "env":
+            typed_trees[source.name] = layer.tree
+    return formats.merge_layers(layers), warn_of_losses(typed_trees)
+
+
 def _read_layer(source: _Source, folder: bytes, document: int | None) -> formats.Layer:
     with _reading(source.name):
         if source.file_format == "jsonl":
@@ -373,6 +399,7 @@ def _import_at_once(
     values: dict[bytes, bytes],
     folder: bytes,
     *,
+    loss_warning: str | None,
     prune: bool,
     yes: bool,
     dry_run: bool,
@@ -384,6 +411,8 @@ def _import_at_once(
         denials.note_keys((key, False) for key in values)
     put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
     plan = put(dry_run=True)
+    if loss_warning and plan.differences:  # a job that only confirms the keys stays quiet
+        print_error(f"warning: {loss_warning}")
 
     deleted_count = sum(item.new is None for item in plan.differences)
     question = f"Import, and delete {plans.count_keys(deleted_count)}?" if deleted_count and not yes else None

@@ -36,17 +36,17 @@ def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
             # earlier value at `a`.
             settings = zip(layer.values, leaves(layer.tree), strict=True)
             replaced_keys = {key for key, (_, entry) in settings if not isinstance(entry.value, Table)}
-            removed_keys = replaced_keys | _folders_of(layer.values)
+            removed_keys = replaced_keys | folders_of(layer.values)
             for key in list(merged):
-                if key in removed_keys or _folders_of([key]) & replaced_keys:
+                if key in removed_keys or folders_of([key]) & replaced_keys:
                     del merged[key]
-            for folder in _folders_of(merged):
+            for folder in folders_of(merged):
                 values.pop(folder, None)  # an empty mapping adds nothing to an earlier one
         merged |= values
     return merged
 
 
-def _folders_of(keys: Iterable[bytes]) -> set[bytes]:
+def folders_of(keys: Iterable[bytes]) -> set[bytes]:
     """Return all folders above the keys, such as `a` and `a/b` for `a/b/c`."""
     return {key[: slash.start()] for key in keys for slash in re.finditer(b"/", key)}
 
@@ -83,7 +83,7 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
     # Override the deleted settings of `bases` with null.
     kept = {path.encode() for path in values}
     deleted = merge_trees([*bases, updated]).keys() - kept
-    return _add_nulls(updated, base, b"", deleted=deleted | _folders_of(deleted), kept=kept | _folders_of(kept))
+    return _add_nulls(updated, base, b"", deleted=deleted | folders_of(deleted), kept=kept | folders_of(kept))
 
 
 def _combine(earlier: Table, later: Table) -> Table:

@@ -1,0 +1,54 @@
+"""What `kv-client import` says about settings that may not do what their author meant."""
+
+import json
+from itertools import product
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.client.cli.runner import error_line
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _in_temporary_directory(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("base", ["{a: 1, b: {c: 2}}", "[a]", "a"])
+def test_blank_override_is_reported_with_its_line(cli, base):
+    Path("base.yaml").write_text(f"port: 1\nweb:\n  features: {base}\n")
+    command = ("import", "--prefix", "app/", "--prune", "--yes", "base.yaml")
+    for blank in ("", "\n", "  # why\n", "\n    # a: 2\nport: 2\n", " \r\n"):
+        cli.ok(*command)
+        Path("prod.yaml").write_text(f"web:\n  features:{blank}")
+        result = cli(*command, "prod.yaml")
+        assert "prod.yaml: line 2: 'web/features'" in error_line(result.err)
+        assert (result.code, cli.ok("ls", "app/")) == (0, b"app/port\n")
+    for harmless in ("features: null", "features: ~", "features: {}", "feat:"):
+        Path("prod.yaml").write_text(f"web:\n  {harmless}\n")
+        cli.ok(*command, "prod.yaml")
+
+
+def test_import_warns_exactly_if_a_new_file_would_differ(cli):
+    values = ["x", "80", "'80'", "true", "'true'", "'[]'", "'{}'", "{}", "null", "yes", "0644", "1.10", "1.5", "''"]
+    values += ["2026-01-01", "[1, '1', null, {a/b: 1}]", "[{80: x}]", "{a: null}", "{a/b: 1}", "{a: 1, a/b: 1}"]
+    settings = [*product(["name"], values), *product(["x.org/tier", "80", "'80'"], ["x", "{a: 1}"])]
+    for number, (name, value) in enumerate(settings):
+        text = f"other: 1\n{name}: {value}\n"
+        imported = cli("import", "--format", "yaml", "--prefix", str(number), stdin=text.encode())
+        exported = cli.ok("export", str(number), "--format", "yaml")
+        assert imported.code == 0
+        assert ("line 2" in imported.err) == (yaml.safe_load(exported) != yaml.safe_load(text)), text
+
+
+def test_losses_take_one_line_without_values_and_only_if_keys_change(cli):
+    Path("a.json").write_text(json.dumps({"none": None, "a/b": 1} | {f"pin{n}": "4711" for n in range(50)}))
+    Path("b.yaml").write_text("pin: '4711'")
+    warning = error_line(cli("import", "a.json", "b.yaml").err)
+    assert all(part in warning for part in ("a.json", "'none'", "'a/b'", "'pin0'", "50 more"))
+    assert "4711" not in warning
+    cli.ok("import", "a.json", "b.yaml")
+    cli.ok("import", "--format", "env", stdin=b"PORT=80")

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 from kvclient.cli.commands import main as kv_client
 
+import kvstore
 from kvstore.cli import admin, cluster, etcd, server
 from kvstore.sim.cli.main import cli as kv_sim
 
@@ -66,6 +67,11 @@ def test_repeating_a_list_flag_extends_the_list(command: click.Command, option: 
         ("kv-admin", "doctor", "KV_ENDPOINTS"),
         ("kv-cluster", "up 5", "--nodes"),
         ("kv-client", "--endpoints 5001 get k", "localhost:5001"),
+        ("kv-client", "--server db1:2379 get k", "--endpoints"),
+        ("kv-client", "get k --server=db1:2379", "--endpoints"),
+        ("kv-client", "member list --host db1", "--endpoints"),
+        ("kv-client", "get k --endpoint db1:2379", "--endpoints"),
+        ("kv-client", "lock a psql --host db1", "Write --"),
         ("kv-client", "--password-file secret get k", "needs --user"),
         ("kv-client", "watch first-key last-key", "cannot run last-key"),
     ],
@@ -83,6 +89,9 @@ def test_mistake_is_a_usage_error(tmp_path, monkeypatch, program: str, arguments
     ("typed", "meant"),
     [
         ("kv-client --user ada:secret lease delete 7", "kv-client --user ada lease revoke 7"),
+        ("kv-client list", "kv-client ls"),
+        ("kv-client list shop/", "kv-client ls shop/"),
+        ("kv-client list --prefix shop/", "kv-client ls --prefix shop/"),
         ("kv-client member rm 4", "kv-client member remove 4"),
         ("kv-client user create ada", "kv-client user add ada"),
         ("kv-client endpoint status", "kv-client status"),
@@ -99,3 +108,11 @@ def test_name_from_another_tool_is_answered_with_the_command(typed: str, meant: 
     result = CliRunner().invoke(PROGRAMS[program], arguments, prog_name=program)
     assert result.exit_code == 2
     assert f"`{meant}`" in result.output
+
+
+def test_importing_the_client_from_the_server_package_says_where_it_is() -> None:
+    with pytest.raises(ImportError, match="from kvclient import Client"):
+        from kvstore import Client  # noqa: F401, PLC0415
+    with pytest.raises(ImportError, match="from kvclient import AsyncClient"):
+        _ = kvstore.AsyncClient
+    assert not hasattr(kvstore, "anything_else")

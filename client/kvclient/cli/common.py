@@ -38,6 +38,8 @@ OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
 
+_OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port", "--address", "--url", "--endpoint")
+
 # The commands that never write, by the last word of their names: "list" stands for `user list`, `lease list` and so on.
 _READING_COMMANDS: Final = frozenset(
     {"get", "ls", "list", "watch", "export", "history", "diff", "status", "timetolive", "usage", "hashkv", "callers"}
@@ -140,8 +142,8 @@ class ErrorHandlingGroup(SectionedGroup):
             code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
         except click.UsageError as error:
             command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
-            hint = _advise_on_option(error) if isinstance(error, click.NoSuchOption) else ""
-            fail(ExitCode.USAGE, f"{error.format_message()}{hint} (see {command_path} --help)")
+            text = _explain_unknown_option(error) if isinstance(error, click.NoSuchOption) else error.format_message()
+            fail(ExitCode.USAGE, f"{text} (see {command_path} --help)")
         except click.ClickException as error:
             fail(ExitCode.USAGE, error.format_message())
         except click.Abort:  # an interrupt before the command began
@@ -187,11 +189,14 @@ def _may_have_written() -> bool:
     return command.command.name not in _READING_COMMANDS
 
 
-def _advise_on_option(error: click.NoSuchOption) -> str:
-    """Return a hint to write `--` if an unknown option was probably meant as an argument, and otherwise ""."""
+def _explain_unknown_option(error: click.NoSuchOption) -> str:
+    """Return the error's text, with a hint if the option was probably meant as `--endpoints` or as an argument."""
+    if error.option_name in _OTHER_NAMES_FOR_ENDPOINTS:
+        error.possibilities = ["--endpoints"]  # click goes by spelling, and would suggest --user for --server
+    text = error.format_message()
     if error.ctx is not None and any(param.name == "command" for param in error.ctx.command.params):
-        return " Write -- before a COMMAND that has options"
-    return " Write -- before a negative number" if error.option_name[1:].isdigit() else ""
+        return f"{text} Write -- before a COMMAND that has options"
+    return f"{text} Write -- before a negative number" if error.option_name[1:].isdigit() else text
 
 
 def prefix_hint(key: bytes) -> str:
@@ -312,6 +317,29 @@ KEEP_ORDER_OPTION: Final = click.option(
     "--keep-endpoint-order", is_flag=True, help="Try the endpoints in the given order, to prefer a near node."
 )
 COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+
+
+def _single_folder(_ctx: click.Context, _param: click.Parameter, folders: tuple[bytes, ...]) -> bytes | None:
+    if len(folders) > 1:  # click would use only the last, whereas `exec` merges them
+        raise click.UsageError("--prefix can be given only once")
+    return folders[0] if folders else None
+
+
+FOLDER_AS_OPTION: Final = click.option(
+    "--prefix",
+    type=BYTES,
+    multiple=True,
+    callback=_single_folder,
+    metavar="FOLDER",
+    help="In place of the first argument, as in the other commands.",
+)
+
+
+def choose_folder(argument: bytes, option: bytes | None) -> bytes:
+    """Return the folder that the argument or `--prefix` names, or b"" for neither. Raise a usage error for both."""
+    if argument and option is not None:
+        raise click.UsageError("name the folder either as an argument or with --prefix, not both")
+    return argument or option or b""
 
 
 def check_prefix(prefix: bytes, *, allows_all: bool) -> None:

@@ -8,6 +8,7 @@ An import normally builds one plan in memory (`_import_at_once`). A single JSON 
 read and written in *steps* of limited size (`_import_stream`).
 """
 
+import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -26,6 +27,7 @@ from kvclient.cli import denials, files, formats, plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
+    FOLDER_AS_OPTION,
     ExitCode,
     Settings,
     check_prefix,
@@ -60,8 +62,8 @@ _DOCUMENT_OPTION: Final = click.option(
 
 
 @click.command()
-@click.argument("prefix", type=BYTES, default="")
-@click.argument("paths", type=click.Path(dir_okay=False, allow_dash=True), nargs=-1, metavar="[[BASE]... FILE]")
+@click.argument("arguments", type=click.Path(readable=False), nargs=-1, metavar="[PREFIX] [[BASE]... FILE]")
+@FOLDER_AS_OPTION
 @click.option(
     "--format", "file_format", type=click.Choice(formats.WRITABLE), help="[default: by FILE's name, or jsonl]"
 )
@@ -70,9 +72,9 @@ _DOCUMENT_OPTION: Final = click.option(
 @click.pass_obj
 def export(
     settings: Settings,
-    prefix: bytes,
-    paths: tuple[str, ...],
+    arguments: tuple[str, ...],
     *,
+    prefix: bytes | None,
     file_format: str | None,
     document: int | None,
     rev: Moment,
@@ -99,13 +101,18 @@ def export(
     \b
     Examples:
       kv-client export app/ app.yaml
-      kv-client export app/ base.yaml prod.yaml
+      kv-client export base.yaml prod.yaml --prefix app/
       kv-client export app/ --format json --rev 15m
       kv-client export > everything.jsonl
     """
+    paths = list(arguments)
+    if prefix is None:
+        prefix = os.fsencode(paths.pop(0)) if paths else b""
     *base_paths, file = paths or ["-"]
     if not all(paths):
         raise click.UsageError("FILE is empty; for standard output, leave it out")
+    if file.endswith("/") or os.path.isdir(file):
+        raise click.UsageError(f"FILE is {file}, which names a directory; name a file such as app.yaml")
     sources = [_open_source(path, file_format) for path in base_paths]
     file_format = file_format or _choose_output_format(file)
     if file_format not in formats.WRITABLE:

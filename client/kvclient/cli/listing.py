@@ -11,7 +11,7 @@ import click
 
 from kvclient.blocking.client import Client
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview
+from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, ExitCode, Settings, choose_folder, fail, preview
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 
@@ -23,8 +23,9 @@ _PAGE_KEYS_MAX: Final = 1000
 
 @click.command()
 @click.argument("folder", type=BYTES, default="")
+@FOLDER_AS_OPTION
 @click.pass_obj
-def ls(settings: Settings, folder: bytes) -> None:
+def ls(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
     """List the keys and subfolders of FOLDER.
 
     A folder is a prefix that ends with "/", which you may omit. Without FOLDER, lists the top level. Prints one full
@@ -37,6 +38,7 @@ def ls(settings: Settings, folder: bytes) -> None:
       kv-client ls app/db/ -o json
       kv-client get --prefix app/ --keys-only    # all levels
     """
+    folder = choose_folder(folder, prefix)
     client = settings.connect()
     prefix = folder.removesuffix(b"/") + b"/" if folder else b""
     names = _list_folder(client, prefix)

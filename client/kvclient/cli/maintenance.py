@@ -9,8 +9,10 @@ from kvclient.api.history import Moment, parse_moment
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
+    FOLDER_AS_OPTION,
     ExitCode,
     Settings,
+    choose_folder,
     fail,
     fail_on_errors,
     print_error,
@@ -41,10 +43,11 @@ def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
 
 
 @click.command()
-@click.argument("prefix", type=BYTES, default="")
+@click.argument("folder", type=BYTES, default="", metavar="[PREFIX]")
+@FOLDER_AS_OPTION
 @click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="Number of prefixes to print.")
 @click.pass_obj
-def usage(settings: Settings, prefix: bytes, *, limit: int) -> None:
+def usage(settings: Settings, folder: bytes, *, prefix: bytes | None, limit: int) -> None:
     """Show which keys take the space, largest first.
 
     Keys under PREFIX are grouped by what follows it, up to the next slash. Deleting keys turns their live bytes into
@@ -56,6 +59,7 @@ def usage(settings: Settings, prefix: bytes, *, limit: int) -> None:
       kv-client usage
       kv-client -o json usage /registry/
     """
+    prefix = choose_folder(folder, prefix)
     largest_first = settings.connect().maintenance.usage(prefix)
     render.print_usage(largest_first[:limit], settings.output)
 

@@ -5,6 +5,7 @@ import random
 
 import pytest
 from kvclient import Client
+from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
 from kvclient.model.keys import to_printable
 
@@ -48,3 +49,21 @@ def test_large_subfolder_is_skipped_at_one_revision(cli, client, monkeypatch):
     monkeypatch.setattr(Client, "range", read_and_delete)
     assert cli.ok("ls", "app/") == b"app/big/\napp/last\n"
     assert 0 < len(keys_read) < 50
+
+
+def test_every_command_that_takes_a_folder_has_the_prefix_option():
+    for name, command in main.commands.items():
+        if {"folder", "prefix"} & {param.name for param in command.params}:
+            assert any("--prefix" in param.opts for param in command.params), name
+
+
+@pytest.mark.slow
+def test_prefix_option_means_the_same_as_the_argument(cli, tmp_path):
+    cli.ok("import", "--format", "yaml", stdin=b"{shop: {a: 1, b: 2}, other: 3}")
+    for command in ("ls", "usage", "export"):
+        assert cli.ok(command, "--prefix", "shop/") == cli.ok(command, "shop/") != cli.ok(command)
+        assert cli(command, "other/", "--prefix", "shop/").code == 2
+    base, prod = tmp_path / "base.yaml", tmp_path / "prod.yaml"
+    base.write_text("a: 1\n")
+    cli.ok("export", str(base), str(prod), "--prefix", "shop/")
+    assert (base.read_text(), prod.read_text()) == ("a: 1\n", "b: 2\n")

@@ -133,11 +133,11 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
 
     \b
     Three nodes on this machine, each in its own terminal:
-      kv-server --id 1 --peers localhost:5001,localhost:5002,localhost:5003
-      kv-server --id 2 --peers localhost:5001,localhost:5002,localhost:5003
-      kv-server --id 3 --peers localhost:5001,localhost:5002,localhost:5003
+      kv-server --id 1 --peers 1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400
+      kv-server --id 2 --peers 1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400
+      kv-server --id 3 --peers 1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400
     They serve clients on the ports 2379, 2389 and 2399:
-      export KV_ENDPOINTS=localhost:2379,localhost:2389,localhost:2399
+      export KV_ENDPOINTS=127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399
       kv-client put greeting hello
       python -c 'from kvclient import Client; \\
         print(Client.from_env().get("greeting").value)'

@@ -119,3 +119,10 @@ def test_paxos_overview_cites_existing_code():
     assert methods
     for class_name, method in methods:
         assert hasattr(names[class_name], method)
+
+
+def test_every_local_cluster_has_the_same_peers():
+    """They share the default data directory, which remembers the addresses."""
+    text = "".join(page.path.read_text() for page in PAGES)
+    lists = set(re.findall(r"--peers ((?:1=)?(?:localhost|127\.0\.0\.1):\d+,[\w=.:,]+)", text))
+    assert lists == {"1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"}

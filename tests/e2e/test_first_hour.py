@@ -98,6 +98,26 @@ def test_commands_from_the_help_survive_a_kill(terminals: Terminals, kv_client: 
     assert kv_client.ok("get", "k") == b"v\n"
 
 
+def test_data_from_other_ports_is_reported_at_once(terminals: Terminals, kv_client: CliRunner) -> None:
+    start_cluster(terminals, f"--peers {WITHOUT_IDS}")
+    kv_client.ok("put", "k", "v")
+    for number in (1, 2, 3):
+        terminals[number].kill()
+    wait_for(start(terminals[1], f"kv-server --id 1 --peers {README}"), f"localhost:5001.*--peer-addresses {README}")
+    terminals[1].kill()
+
+    up = (sys.executable, "-m", "kvstore.cli.cluster", "up")
+    try:
+        error = terminals[4].run(up).wait_exit(status=3)
+        assert "localhost:5001" in error
+        assert not Path("kv-data/1.log").exists(), "no node was started"
+        flags = re.search(r"-- --peer-addresses \S+", error)[0].split()
+        wait_for(terminals[4].run((*up, *flags)), "KV_ENDPOINTS")
+        assert kv_client.ok("get", "k") == b"v\n"
+    finally:
+        subprocess.run([*up[:-1], "down"], check=False, timeout=WAIT_S)
+
+
 def test_peer_addresses_work_wherever_a_client_address_is_expected(terminals: Terminals, kv_client: CliRunner) -> None:
     start_cluster(terminals, " ".join(f"--peers {entry}" for entry in CONSECUTIVE.split(",")))
     assert kv_client.ok("--endpoints", "localhost:5001", "put", "k", "v") == b"OK\n"

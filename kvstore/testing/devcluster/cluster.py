@@ -17,7 +17,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
+from kvstore.acceptor_log.opening import try_read_meta
 from kvstore.net.partitions import Partitions
+from kvstore.paxos.types import node_id_of
 from kvstore.system import processes
 from kvstore.system.node_output import JOINED_MESSAGE, READY_MESSAGE
 from kvstore.system.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
@@ -152,7 +154,9 @@ class LocalCluster(Cluster):
         this_process = processes.find_process(os.getpid())
         with self._locked():
             saved = _read(self.data_dir)
-            if saved is not None:
+            if saved is None:
+                self._check_stored_ports()
+            else:
                 self._check_not_running(saved, this_process)
                 if any(self.data_dir.glob("*/acceptor.db")):
                     self._keep_layout_of(saved)
@@ -163,6 +167,28 @@ class LocalCluster(Cluster):
             self._prepare_nodes()
             for node_id in self.node_ids:
                 self._start_node(node_id, {})
+
+    def _check_stored_ports(self) -> None:
+        """Raise `ClusterError` if nodes that were started by hand have left data with other peer ports.
+
+        The nodes would dial each other at those ports, and never elect a leader.
+        """
+        if any(flag.startswith("--peer-addresses") for flag in self._state.server_flags):
+            return
+        for node_id in self.node_ids:
+            meta = try_read_meta(self.node_dir(node_id) / "acceptor.db")
+            if meta is None or meta.cluster_info is None:
+                continue
+            addresses = meta.cluster_info.configuration.addresses
+            stored_by_node = {node_id_of(member): address for member, address in addresses.items()}
+            wanted = self._address(node_id, offset=1)
+            stored = stored_by_node.get(node_id, wanted)
+            if len(addresses) > 1 and stored.rpartition(":")[2] != wanted.rpartition(":")[2]:
+                raise ClusterError(
+                    f"{self.data_dir} holds a cluster whose node {node_id} has the peer address {stored}, not "
+                    f"{wanted}: use another --data-dir or, to move that cluster, stop its nodes and add "
+                    f"-- --peer-addresses {self._membership[node_id]['peers']}"
+                )
 
     def _keep_layout_of(self, saved: _State) -> None:
         """Use the nodes and the security of the earlier run, whose data is still in the directory."""

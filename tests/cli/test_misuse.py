@@ -112,7 +112,7 @@ def test_name_from_another_tool_is_answered_with_the_command(typed: str, meant: 
 
 def test_importing_the_client_from_the_server_package_says_where_it_is() -> None:
     with pytest.raises(ImportError, match="from kvclient import Client"):
-        from kvstore import Client  # noqa: F401, PLC0415
+        from kvstore import Client  # noqa: F401
     with pytest.raises(ImportError, match="from kvclient import AsyncClient"):
         _ = kvstore.AsyncClient
     assert not hasattr(kvstore, "anything_else")

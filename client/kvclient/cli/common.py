@@ -191,9 +191,9 @@ def _may_have_written() -> bool:
 
 def _explain_unknown_option(error: click.NoSuchOption) -> str:
     """Return the error's text, with a hint if the option was probably meant as `--endpoints` or as an argument."""
-    if error.option_name in _OTHER_NAMES_FOR_ENDPOINTS:
-        error.possibilities = ["--endpoints"]  # click goes by spelling, and would suggest --user for --server
     text = error.format_message()
+    if error.option_name in _OTHER_NAMES_FOR_ENDPOINTS:  # click goes by spelling, and suggests --user for --server
+        text = f"No such option {error.option_name!r}. Did you mean '--endpoints'?"
     if error.ctx is not None and any(param.name == "command" for param in error.ctx.command.params):
         return f"{text} Write -- before a COMMAND that has options"
     return f"{text} Write -- before a negative number" if error.option_name[1:].isdigit() else text

@@ -19,7 +19,7 @@ from typing import Any, Self
 
 from kvstore.acceptor_log.opening import try_read_meta
 from kvstore.net.partitions import Partitions
-from kvstore.paxos.types import node_id_of
+from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.system import processes
 from kvstore.system.node_output import JOINED_MESSAGE, READY_MESSAGE
 from kvstore.system.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
@@ -182,7 +182,7 @@ class LocalCluster(Cluster):
             addresses = meta.cluster_info.configuration.addresses
             stored_by_node = {node_id_of(member): address for member, address in addresses.items()}
             wanted = self._address(node_id, offset=1)
-            stored = stored_by_node.get(node_id, wanted)
+            stored = stored_by_node.get(NodeId(node_id), wanted)
             if len(addresses) > 1 and stored.rpartition(":")[2] != wanted.rpartition(":")[2]:
                 raise ClusterError(
                     f"{self.data_dir} holds a cluster whose node {node_id} has the peer address {stored}, not "

@@ -138,5 +138,5 @@ def test_denial_names_the_user_and_the_key_but_not_the_password(cli):
     cli.ok("user", "grant-role", "root", "root")
     cli.ok("auth", "enable")
     for command in ("get", "del", "incr", "ls", "edit", "watch", "history", "rollback", "export"):
-        message = error_line(cli(command, "shop/", "--user", "web:sesame").err)
+        message = cli(command, "shop/", "--user", "web:sesame").err
         assert ("user web" in message, "'shop/'" in message, "sesame" in message) == (True, True, False), message

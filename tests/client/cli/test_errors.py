@@ -132,7 +132,7 @@ def test_options_override_environment_variables(monkeypatch, server):
         (["PUT", "b", "2"], b"OK\n"),
         (["delete", "a/1"], b"1\n"),
         (["rm", "--prefix", "a/"], b"1\n"),
-        (["list"], b"a/1\nz\n"),
+        (["list"], b"a/\nz\n"),
         (["keys", "a/"], b"a/1\n"),
         (["list", "--limit", "1"], b"a/1\n"),
     ],

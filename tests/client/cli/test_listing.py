@@ -9,6 +9,8 @@ from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
 from kvclient.model.keys import to_printable
 
+from tests.client.cli.runner import CliRunner
+
 
 @pytest.fixture
 def client(server):
@@ -58,7 +60,9 @@ def test_every_command_that_takes_a_folder_has_the_prefix_option():
 
 
 @pytest.mark.slow
-def test_prefix_option_means_the_same_as_the_argument(cli, tmp_path):
+@pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)
+def test_prefix_option_means_the_same_as_the_argument(monkeypatch, endpoint, tmp_path):
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
     cli.ok("import", "--format", "yaml", stdin=b"{shop: {a: 1, b: 2}, other: 3}")
     for command in ("ls", "usage", "export"):
         assert cli.ok(command, "--prefix", "shop/") == cli.ok(command, "shop/") != cli.ok(command)

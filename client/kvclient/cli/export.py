@@ -8,6 +8,7 @@ An import normally builds one plan in memory (`_import_at_once`). A single JSON 
 read and written in *steps* of limited size (`_import_stream`).
 """
 
+import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -26,6 +27,7 @@ from kvclient.cli import denials, files, formats, plans, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
+    FOLDER_AS_OPTION,
     ExitCode,
     Settings,
     check_prefix,
@@ -35,6 +37,7 @@ from kvclient.cli.common import (
     revision_option,
     to_folder,
 )
+from kvclient.cli.formats.pitfalls import warn_of_blank_overrides, warn_of_losses
 from kvclient.cli.formats.tree import Table
 from kvclient.cli.processes import interrupt_on_termination
 from kvclient.errors import KvError, PartlyApplied
@@ -59,8 +62,8 @@ _DOCUMENT_OPTION: Final = click.option(
 
 
 @click.command()
-@click.argument("prefix", type=BYTES, default="")
-@click.argument("paths", type=click.Path(dir_okay=False, allow_dash=True), nargs=-1, metavar="[[BASE]... FILE]")
+@click.argument("arguments", type=click.Path(readable=False), nargs=-1, metavar="[PREFIX] [[BASE]... FILE]")
+@FOLDER_AS_OPTION
 @click.option(
     "--format", "file_format", type=click.Choice(formats.WRITABLE), help="[default: by FILE's name, or jsonl]"
 )
@@ -69,9 +72,9 @@ _DOCUMENT_OPTION: Final = click.option(
 @click.pass_obj
 def export(
     settings: Settings,
-    prefix: bytes,
-    paths: tuple[str, ...],
+    arguments: tuple[str, ...],
     *,
+    prefix: bytes | None,
     file_format: str | None,
     document: int | None,
     rev: Moment,
@@ -79,7 +82,8 @@ def export(
     """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
     Reads at a single revision and writes to FILE or standard output. FILE is replaced only by a complete export. Only
-    its owner can read a new one. If there are no keys, an existing FILE stays, and the exit code is 1.
+    its owner can read a new one, and an existing one keeps its owner, group, mode and ACL. If there are no keys, an
+    existing FILE stays, and the exit code is 1.
 
     In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
     is impossible, or FILE is malformed, it is left as it is and the exit code is 3.
@@ -97,13 +101,18 @@ def export(
     \b
     Examples:
       kv-client export app/ app.yaml
-      kv-client export app/ base.yaml prod.yaml
+      kv-client export base.yaml prod.yaml --prefix app/
       kv-client export app/ --format json --rev 15m
       kv-client export > everything.jsonl
     """
+    paths = list(arguments)
+    if prefix is None:
+        prefix = os.fsencode(paths.pop(0)) if paths else b""
     *base_paths, file = paths or ["-"]
     if not all(paths):
         raise click.UsageError("FILE is empty; for standard output, leave it out")
+    if file.endswith("/") or os.path.isdir(file):
+        raise click.UsageError(f"FILE is {file}, which names a directory; name a file such as app.yaml")
     sources = [_open_source(path, file_format) for path in base_paths]
     file_format = file_format or _choose_output_format(file)
     if file_format not in formats.WRITABLE:
@@ -213,7 +222,7 @@ def _export_tree(
         fail(ExitCode.FAILED, f"{file} was left as it is: {error}" if existing else str(error))
 
     if result.data != existing:
-        with files.open_output(file, keep_mode=bool(existing)) as output:
+        with files.open_output(file) as output:
             output.write(result.data)
             output.flush()
     for key in result.removed_mappings:
@@ -223,11 +232,10 @@ def _export_tree(
 
 
 def _report_no_keys(prefix: bytes, file: str) -> None:
-    """Handle an export without keys: exit rather than empty an existing file, and otherwise at most warn."""
+    """Handle an export without keys: exit rather than empty an existing file, and otherwise warn."""
     if files.has_contents(file):
         fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
-    if prefix:  # the user may have passed a file name as PREFIX
-        print_error(f"no key to export begins with {preview(prefix)}")
+    print_error(f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export")
 
 
 @click.command(name="import")
@@ -292,20 +300,29 @@ def import_(
     name = " with ".join(source.name for source in sources)
 
     values: dict[bytes, bytes] = {}
+    loss_warning = None
     streamed_line_count = 0
     can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
     if can_stream:
         with _reading(name):  # parse the whole file first, so that a malformed line prevents all writes
             streamed_line_count = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
     else:
-        values = formats.merge_layers(_read_layer(source, folder, document) for source in sources)
+        values, loss_warning = _merge_sources(sources, folder, document)
 
     if streamed_line_count:
         pairs = _reread_lines(sources[0], folder, streamed_line_count)
         tally = _import_stream(settings, pairs, streamed_line_count, dry_run=dry_run, show_values=show_values)
     elif values:
         tally = _import_at_once(
-            settings, values, folder, prune=prune, yes=yes, dry_run=dry_run, show_values=show_values, in_steps=in_steps
+            settings,
+            values,
+            folder,
+            loss_warning=loss_warning,
+            prune=prune,
+            yes=yes,
+            dry_run=dry_run,
+            show_values=show_values,
+            in_steps=in_steps,
         )
     elif prune:
         fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
@@ -347,6 +364,22 @@ def _open_source(path: str, file_format: str | None) -> _Source:
     return _Source(name, file, file_format)
 
 
+def _merge_sources(
+    sources: list[_Source], folder: bytes, document: int | None
+) -> tuple[dict[bytes, bytes], str | None]:
+    """Read the files as layers. Return their keys and values, and any warning about what those cannot hold."""
+    layers: list[formats.Layer] = []
+    typed_trees = {}
+    for source in sources:
+        layer = _read_layer(source, folder, document)
+        for warning in warn_of_blank_overrides(layers, layer):
+            print_error(f"warning: {source.name}: {warning}")
+        layers.append(layer)
+        if layer.tree is not None and source.file_format != "env":
+            typed_trees[source.name] = layer.tree
+    return formats.merge_layers(layers), warn_of_losses(typed_trees)
+
+
 def _read_layer(source: _Source, folder: bytes, document: int | None) -> formats.Layer:
     with _reading(source.name):
         if source.file_format == "jsonl":
@@ -373,6 +406,7 @@ def _import_at_once(
     values: dict[bytes, bytes],
     folder: bytes,
     *,
+    loss_warning: str | None,
     prune: bool,
     yes: bool,
     dry_run: bool,
@@ -384,6 +418,8 @@ def _import_at_once(
         denials.note_keys((key, False) for key in values)
     put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
     plan = put(dry_run=True)
+    if loss_warning and plan.differences:  # a job that only confirms the keys stays quiet
+        print_error(f"warning: {loss_warning}")
 
     deleted_count = sum(item.new is None for item in plan.differences)
     question = f"Import, and delete {plans.count_keys(deleted_count)}?" if deleted_count and not yes else None

@@ -141,8 +141,8 @@ class ClientContext:
         # which may not know the new token yet.
         self.login_wait_s = max(self.connect_timeout_s, self.timeout_s / 2)
         self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, per_attempt_s))
-        # The shortest time in which a call gets past one silent server.
-        self.one_failover_s = self._failover_timeout_s + self.connect_timeout_s
+        # The shortest time in which a call gets past one silent server, even if that was the leader.
+        self.one_failover_s = max(STALL_TIMEOUT_MAX_S, self._failover_timeout_s + self.connect_timeout_s)
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
         self.stall_timeout_s = STALL_TIMEOUT_SINGLE_S if is_single else self._failover_timeout_s
         self.rng = random.Random()  # noqa: S311  # only for spreading load

@@ -50,6 +50,7 @@ from kvclient.model.values import Codec, check_codec, decode_event
 
 _WATCH_METHOD: Final = PATHS["Watch/Watch"]
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
+_PROMPTLY_PROBED_CONNECTIONS: Final = 4  # about 500 streams, which limits a client to about 100 probes a second
 
 
 class WatchCursor:
@@ -412,8 +413,14 @@ class _WatchTask:
                 failure = await self._handle_response(response, stream, endpoint)
                 if failure is not None:
                     return failure
-            payload = await stream.read_or_probe(probe, self._silence_s)
+            payload = await stream.read_or_probe(probe, self._choose_silence_s(endpoint))
         return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
+
+    def _choose_silence_s(self, endpoint: str) -> float:
+        """Return the wait before a probe. A client with thousands of watches spreads its probes over a longer time."""
+        connection_count = len(self._connections.pool().channels[endpoint].connections)
+        stretch_max = max(1, connection_count / _PROMPTLY_PROBED_CONNECTIONS)
+        return self._silence_s * self._connections.context.rng.uniform(1, stretch_max)
 
     async def _handle_response(self, response: rpc.WatchResponse, stream: Stream, endpoint: str) -> Failure | None:
         """Note the watch's creation or deliver its events. Return the failure if the server has ended the watch."""

@@ -412,7 +412,7 @@ class Client(Blocking[AsyncClient[V]]):
             check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
                 below twice this interval. Changes arrive independently of these checks.
             serializable: If no quorum answers within a second, load the keys from any node. They may then be stale,
-                which `Mirror.error` says until the mirror has caught up. A login with a password still needs a quorum.
+                and `Mirror.error` is set until the mirror has caught up. A login with a password still needs a quorum.
             timeout: Time limit for loading the keys, in seconds.
         """
         mirror = self._inner.mirror(prefix, check_interval=check_interval, serializable=serializable, timeout=timeout)

@@ -43,7 +43,7 @@ class Lock(LeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait, also in an outage, though the cluster always gets about 2 s to answer. None or -1
+            timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
                 waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
                 The default is the `timeout` that the lock was created with.
 

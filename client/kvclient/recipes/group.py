@@ -19,7 +19,7 @@ from kvclient._connection.backoff import (
     restart_delay_s,
 )
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.keep_alive import clock
+from kvclient.api.keep_alive import KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
@@ -30,6 +30,7 @@ from kvclient.errors import (
     KvError,
     LeaseLost,
     OutOfRange,
+    PermissionDenied,
     RequestRejected,
 )
 from kvclient.model.arguments import Duration, to_wait_s
@@ -224,21 +225,31 @@ class AsyncGroupMember(AsyncLeaseHolder):
     async def _start(self, use: Use) -> None:
         self._reminder.dismiss()
         keep_alive = await self._start_lease()
-        revision = await put_once(
-            self._connections,
-            keep_alive,
-            key=self._key,
-            value=self._data,
-            mod_revision=0,
-            may_replace=lambda _older_member: True,
-            deadline=clock() + self._timeout_s,
-        )
-        assert revision is not None, "a new member replaces any key"
+        revision = await self._create_key(keep_alive)
         self._joined_revision = revision
         self._written_revision = revision
         keep_alive.follow(self._key)
         self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
         self._group._arrivals[self] = use.caller
+
+    async def _create_key(self, keep_alive: KeepAlive) -> int:
+        """Write the member's key in place of any other, and return its mod revision."""
+        try:
+            revision = await put_once(
+                self._connections,
+                keep_alive,
+                key=self._key,
+                value=self._data,
+                mod_revision=0,
+                may_replace=lambda _older_member: True,
+                deadline=clock() + self._timeout_s,
+            )
+        except PermissionDenied:  # a user who may only write cannot compare, and so needs a session
+            call = calls.put(self._key, self._data, keep_alive.lease_id)
+            result = await self._connections.run(call, self._timeout_s, is_idempotent=True)
+            return result.revision
+        assert revision is not None, "a new member replaces any key"
+        return revision
 
     async def _rejoin_when_lost(self) -> None:
         name = to_printable(self._key)

@@ -204,7 +204,7 @@ class AsyncLock(AsyncLeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait, also in an outage, though the cluster always gets about 2 s to answer. None or -1
+            timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
                 waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
                 The default is the `timeout` that the lock was created with.
 
@@ -270,24 +270,28 @@ class AsyncLock(AsyncLeaseHolder):
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
 
         self._owner = use
-        timeout_s = self._timeout_s  # for all requests up to the first look at the queue
-        if wait_s:  # 0 only means not to wait for other holders
-            timeout_s = min(timeout_s, max(wait_until - clock(), self._connections.context.one_failover_s))
-        deadline = clock() + timeout_s
+        deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
+
+        def answer_by(at_least_s: float) -> float:
+            """Bring `deadline` forward to the end of the wait. A wait of 0 concerns only other holders."""
+            return min(deadline, max(wait_until, clock() + at_least_s)) if wait_s else deadline
+
+        failover_s = self._connections.context.one_failover_s
         keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         self._keep_alive = keep_alive
         try:
             put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
             call = _enqueue_call(self._queue, put, self._ttl_s)
-            create_revision, is_alone = await keep_alive.start(timeout_s, call)
+            create_revision, is_alone = await keep_alive.start(answer_by(failover_s) - clock(), call)
             keep_alive.follow(put.key, create_revision=create_revision)
             if not is_alone:
-                await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
+                waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
+                await keep_alive.run_while_held(waiting)
         except BaseException as error:
-            if isinstance(error, NotAcquired):  # the key is in the queue, and the process may be about to exit
-                deadline = max(deadline, clock() + INTERRUPTED_WAIT_S)
+            if isinstance(error, NotAcquired):
+                deadline = clock() + self._timeout_s  # the cluster has answered, and the key is certainly queued
             if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
-                await self._release_after_failure(error, deadline=deadline)
+                await self._release_after_failure(error, deadline=answer_by(INTERRUPTED_WAIT_S))
             raise
         self._create_revision = create_revision
         self._is_acquired = True

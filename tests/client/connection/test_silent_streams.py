@@ -157,6 +157,16 @@ async def test_watch_is_left_alone_on_a_node_without_memory_for_another(virtual_
         assert len(balancer.streams("Watch")) == 1
 
 
+async def test_probes_do_not_grow_with_the_number_of_watches(virtual_cluster, balancer, monkeypatch):
+    monkeypatch.setattr("kvclient._connection.grpc.STREAMS_MAX", 1)  # each watch stands for a full connection
+    client = virtual_cluster.client()
+    client._context.rng.seed(0)
+    watches = [await client.watch("k") for _ in range(40)]
+    balancer.sent_count = 0
+    await asyncio.sleep(31)
+    assert 0 < balancer.sent_count < len(watches)
+
+
 async def test_slow_consumer_and_long_response_are_left_alone(tmp_path, balancer):
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
         client = cluster.client()

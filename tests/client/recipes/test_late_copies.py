@@ -91,3 +91,15 @@ async def test_proclaimed_value_does_not_go_back_when_a_link_heals(tmp_path, wit
                 await leadership.proclaim("ready")
             await asyncio.sleep(3)
             assert (await client.get(leadership.key)).value == b"ready"
+
+
+async def test_user_who_may_only_write_can_join(virtual_cluster):
+    auth = virtual_cluster.client().auth
+    for name in ("root", "web"):
+        await auth.add_user(name, password="secret")
+        await auth.add_role(name)
+        await auth.grant_role(name, name)
+    await auth.grant_permission("web", "write", "web/", prefix=True)
+    await auth.enable()
+    async with virtual_cluster.client(user="web", password="secret").group("web").join(member_id="a"):
+        assert await virtual_cluster.client(user="root", password="secret").group("web").members() == {"a": b""}

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from contextlib import suppress
 
 import pytest
 from kvclient.errors import KvError, NoLeader, Unavailable
@@ -30,7 +31,7 @@ async def test_every_wait_for_a_lock_ends_in_time_and_leaves_no_key(tmp_path, ou
 
         down = cluster.followers if outage == "no quorum" else cluster.node_ids
         await (cluster.cut_power if outage == "silence" else cluster.kill)(*down)
-        async with asyncio.timeout(1.8):
+        async with asyncio.timeout(1.6 if is_queued else 3.1):  # with a second to leave the queue
             outcomes = await asyncio.gather(*waits, return_exceptions=True)
         assert all(outcome is False if is_queued else isinstance(outcome, KvError) for outcome in outcomes), outcomes
 
@@ -46,6 +47,17 @@ async def test_short_wait_for_a_free_lock_gets_past_a_silent_follower(tmp_path, 
         client = cluster.client(*cluster.followers, cluster.leader, timeout=5)
         with cluster.network.cut(cluster.links(cluster.followers[0])):
             assert await client.lock("door").acquire(timeout=wait_s)
+
+
+@pytest.mark.parametrize("delay_s", [0.25, 0.35, 0.45])
+async def test_short_wait_of_a_distant_script_leaves_no_key(tmp_path, delay_s):
+    async with FaultyCluster(tmp_path, nodes=1) as cluster, cluster.client().lock("door", ttl=600) as first:
+        with cluster.network.slowed(cluster.links(1, with_clients=True), delay_s=delay_s):
+            async with cluster.client(timeout=5) as script:
+                with suppress(KvError):
+                    assert not await script.lock("door", ttl=600).acquire(timeout=1)
+            await asyncio.sleep(2)
+        assert [kv.key for kv in await cluster.client().get("door/", prefix=True)] == [first.key]
 
 
 async def test_serializable_mirror_starts_from_a_lone_node_and_catches_up(tmp_path):

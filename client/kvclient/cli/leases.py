@@ -169,8 +169,8 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     not acquired within --wait.
 
     If COMMAND exits with 0, the lock is held until the processes that it leaves behind have ended. If it fails or was
-    told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are left
-    running without the lock, unless COMMAND dies of a signal that kv-client did not get, as in a crash.
+    told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are named and
+    left running without the lock, unless COMMAND dies of a signal that kv-client did not get, as in a crash.
 
     If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, then SIGKILL before the lease can
     expire, and the exit code is 3. They are also stopped if kv-client is killed. Outside Linux, only COMMAND's first

@@ -23,6 +23,9 @@ The last row has an exception, because a shell script without a trap dies of the
 `kv-client` got the fatal signal too, daemons that were orphans before the signal are left running. A daemon that still
 had its parent, as under `su -c`, is a step of the script, and is stopped.
 
+What is left running is named in a warning, because it may be no daemon: a step that has outlived its `su -c` looks
+just like a daemon that has forked twice.
+
 At the deadline, or if `kv-client` dies, all processes are stopped.
 
 This file runs as a script, with all signals blocked. It imports little, because the lock is held while it starts.
@@ -57,7 +60,7 @@ _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
 _CLOCK_CHECK_S = 0.1  # the longest `poll`, whose timeout stands still while the machine is suspended
 _KILL_INTERVAL_S = 0.01  # between checks of whether signaled processes have ended
 _SETTLE_S = 1.0  # see `_Phase.SETTLING`
-_LISTED_ORPHANS_MAX = 5  # in one warning
+_LISTED_PROCESSES_MAX = 5  # in one warning
 
 
 class Event(IntEnum):
@@ -100,6 +103,14 @@ class _Process:
 
     def ignores(self, signal_number: int) -> bool:
         return bool(self._ignored_signals & (1 << (signal_number - 1)))
+
+    def has_deliverable(self, signal_number: int) -> bool:
+        """Return whether a signal is pending and not blocked, according to proc_pid_status(5) as it is now."""
+        with suppress(OSError, KeyError), open(f"/proc/{self.pid}/status", "rb") as status:
+            fields = dict(line.split(b":", 1) for line in status)
+            deliverable_signals = int(fields[b"ShdPnd"], 16) & ~int(fields[b"SigBlk"], 16)
+            return bool(deliverable_signals & (1 << (signal_number - 1)))
+        return False
 
 
 def adopt_orphans(*, is_enabled: bool) -> None:
@@ -181,6 +192,13 @@ def _look_up(pids: list[int]) -> list[_Process]:
     return processes
 
 
+def _list_names(processes: list[_Process]) -> str:
+    names = ", ".join(f"{process.name} (pid {process.pid})" for process in processes[:_LISTED_PROCESSES_MAX])
+    if len(processes) > _LISTED_PROCESSES_MAX:
+        names += f" and {len(processes) - _LISTED_PROCESSES_MAX} more"
+    return names
+
+
 def _reap() -> tuple[dict[int, int], bool]:
     """Return the exit codes of the children that have ended, by pid, and whether any child is left."""
     exit_codes: dict[int, int] = {}
@@ -256,6 +274,13 @@ class _Job:
             self._stopping_pids.update(process.pid for process in recipients if not process.ignores(number))
         for pid in targets - already_signaled:
             _signal(pid, number)
+
+        if number in STOP_SIGNALS:
+            # No shell knows of a process that has suspended itself alone, as node's REPL does, so none would resume it.
+            # One that has handled the signal was suspended later, as by Ctrl-Z right after Ctrl-C, and must stay so.
+            for process in _look_up([*targets, *already_signaled]):
+                if process.is_suspended and process.has_deliverable(number):
+                    _signal(process.pid, signal.SIGCONT)
 
     def on_end_of_signals(self) -> None:
         """Leave COLLECTING_SIGNALS. Only now is it known which orphans have already been told to stop."""
@@ -358,9 +383,7 @@ class _Job:
         if action == self._announced_action:
             return
         self._announced_action = action
-        names = ", ".join(f"{orphan.name} (pid {orphan.pid})" for orphan in self._orphans[:_LISTED_ORPHANS_MAX])
-        if len(self._orphans) > _LISTED_ORPHANS_MAX:
-            names += f" and {len(self._orphans) - _LISTED_ORPHANS_MAX} more"
+        names = _list_names(self._orphans)
         _report(
             self._channel, Event.WARNING, text=f"the command has ended; {action} the processes that it left: {names}"
         )
@@ -488,8 +511,12 @@ def _main() -> None:
     due_at = _supervise(job, channel, stop_at)
     if due_at is None:
         assert job.exit_code is not None, "the first process is one of the children"
+        if _reap_and_check_for_children():
+            _report(channel, Event.WARNING, text=f"the command has ended; left running: {_list_names(_children())}")
         _report(channel, Event.EXITED, job.exit_code)
     else:
+        # Say so first: a process of another user, as under sudo, cannot be stopped, and may run on for hours.
+        _report(channel, Event.WARNING, text="the key is lost, or its lease may expire; trying to stop the command")
         stop_descendants(due_at + notice_s - _now())
         _report(channel, Event.CUT_SHORT)
 

@@ -32,6 +32,8 @@ HOLDERS = {"lock": ["lock", "x"], "elect": ["elect", "x", "me"], "group": ["grou
 SHORT_TTL_S = 6  # for tests that wait for a renewal or an expiry
 LONG_TTL_S = 600
 
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a command as another user")
+
 
 def with_grace(grace_s: float) -> list[str]:
     """Return `COMMAND` with another time between SIGTERM and SIGKILL."""
@@ -211,6 +213,20 @@ def test_step_that_resists_a_request_to_stop_is_killed(start):
     process.terminate()
     assert process.wait(WAIT_S) == -signal.SIGTERM
     assert not is_alive(step)
+
+
+@needs_root
+@pytest.mark.needs("setpriv")
+def test_loss_is_reported_while_a_command_that_cannot_be_signaled_runs_on(start, client):
+    """Without CAP_KILL, root is in the position of a user who runs sudo."""
+    holder = ["setpriv", "--bounding-set=-kill", "--inh-caps=-kill", *COMMAND, "lock", "x", "--ttl", str(SHORT_TTL_S)]
+    process = start(*holder, "--", "setpriv", "--reuid=65534", "/bin/sh", "-c", "echo $$; read line")
+    command = read_line(process)
+    client.delete("x/", prefix=True)
+    assert "lost" in read_line(process)
+    assert is_alive(int(command))
+    process.stdin.write(b"\n")
+    assert process.wait(WAIT_S) == ExitCode.FAILED
 
 
 # While the lease is healthy, a command behaves as it does alone.
@@ -406,7 +422,7 @@ class Terminal:
         while expect not in self._unread:
             assert select.select([self._descriptor], [], [], WAIT_S)[0], f"{expect!r} is not in {self._unread!r}"
             self._unread += os.read(self._descriptor, 4096).decode()
-        self._unread = self._unread.partition(expect)[2]
+        self._unread = self._unread[self._unread.index(expect) + len(expect) :]
 
     def suspend_job(self) -> None:
         """Press Ctrl-Z. The shell prompts once its own child is suspended, when the others may still read input."""
@@ -513,6 +529,28 @@ def test_suspending_a_job_without_a_terminal_always_suspends_its_renewals(start)
         os.killpg(process.pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
+@pytest.mark.parametrize("script", ['exec "$@"', '"$@"; :'], ids=["command", "step"])
+def test_request_to_stop_ends_a_command_that_has_suspended_itself(start, script, send, number):
+    process = start(*under("lock"), "bash", "-c", script, "bash", "sh", "-c", "echo $$; kill -TSTP $$; read line")
+    wait_until_suspended(int(read_line(process)))
+    send(process.pid, number)
+    assert process.wait(WAIT_S) == -number
+
+
+@pytest.mark.needs("node")
+def test_ctrl_c_ends_the_repl_of_node_after_ctrl_z(terminal, client, tmp_path):
+    """The REPL reads Ctrl-Z as a character, and suspends only its own process."""
+    command = ["env", "TERM=xterm", "NODE_REPL_HISTORY=", *under("lock"), "node"]
+    terminal.type(f"cd {tmp_path}; {shlex.join(command)}\n", expect="> ")
+    terminal.type("fs.writeFileSync('pid', String(process.pid)); 'done'.toUpperCase()\r", expect="DONE")
+    terminal.type("\x1a", expect="")
+    wait_until_suspended(int((tmp_path / "pid").read_text()))
+    terminal.type("\x03", expect="[130]")
+    wait_for_release(client)
+
+
 # What becomes of the other processes when the first one ends.
 
 FAMILY = """
@@ -554,6 +592,8 @@ def test_end_of_the_first_process_decides_about_the_others(start, client, holder
     assert process.wait(WAIT_S) == {"error": 7, "killed": -signal.SIGKILL}.get(ending, 0)
     assert not any(map(is_alive, workers))
     assert is_alive(daemon) == (ending != "killed")
+    if ending != "killed":
+        assert re.findall(r"\d+", read_line(process)) == [str(daemon)]
     wait_for_release(client)
 
 
@@ -590,6 +630,20 @@ def test_interrupted_wait_for_background_work_is_no_success(start, background, s
     send(process.pid, number)
     assert process.wait(WAIT_S) == -number
     assert not is_alive(int(worker))
+
+
+@needs_root
+@pytest.mark.needs("su")
+def test_step_that_su_abandons_at_a_timeout_is_named(start):
+    script = "sh -c 'echo $$; exec sleep 600'; :"
+    process = start(*under("lock"), "timeout", "600", "su", "nobody", "--shell=/bin/sh", "-c", script)
+    step = psutil.Process(int(read_line(process)))
+    timeout = next(parent for parent in step.parents() if parent.name() == "timeout")
+    timeout.send_signal(signal.SIGALRM)  # its time is up
+    exit_code = process.wait(WAIT_S)
+    step.kill()
+    assert exit_code == 124
+    assert str(step.pid) in process.stdout.read().decode()
 
 
 @pytest.mark.slow

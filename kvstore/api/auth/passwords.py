@@ -10,6 +10,7 @@ the whole flood.
 A correct password is remembered, and needs no hash the next time. A login with a remembered password still waits for
 its turn. Otherwise an attacker would know that any guess without an immediate answer is wrong. But such a login passes
 its turn on immediately, so many clients that reconnect together do not delay each other.
+For the same reason, a cancelled login keeps its turn until the thread has finished with it.
 """
 
 import asyncio
@@ -20,13 +21,15 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
 
 from kvstore.callers import Account
+
+_T = TypeVar("_T")
 
 _REMEMBERED_PASSWORDS_MAX: Final = 1024
 
@@ -55,6 +58,7 @@ class PasswordChecker:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
         self._waiting: dict[str, dict[_Login, None]] = {}  # an ordered set for each host; the first host is served next
         self._running: _Login | None = None  # the login that may use the thread now
+        self._work: asyncio.Future[Any] | None = None  # the thread's latest job
         self._failures: WeakKeyDictionary[Account, int] = WeakKeyDictionary()  # wrong passwords, by connection
         # etcd's clients log in again for every stream, so correct passwords are remembered, as keyed digests.
         self._digest_key = secrets.token_bytes()
@@ -85,7 +89,14 @@ class PasswordChecker:
         finally:
             self._dequeue(login)
             if self._running is login:
-                self._pass_turn()
+                self._end_turn()
+
+    def _end_turn(self) -> None:
+        """Pass the turn on as soon as the thread is idle."""
+        if self._work is None or self._work.done():
+            self._pass_turn()
+        else:
+            self._work.add_done_callback(lambda _work: self._pass_turn())
 
     def _pass_turn(self) -> None:
         """Wake the waiting logins in order, up to and including the first login that needs the thread."""
@@ -130,7 +141,7 @@ class PasswordChecker:
 
     async def hash(self, password: str) -> str:
         """Hash a new password."""
-        return await asyncio.wrap_future(self._thread.submit(hash_password, password))
+        return await self._run_in_thread(lambda: hash_password(password))
 
     async def verify(self, password_hash: str | None, password: str) -> bool:
         """Return whether the password matches.
@@ -138,11 +149,20 @@ class PasswordChecker:
         For an unknown user, pass None as `password_hash`. The check then takes as long as for a wrong password, so that
         its duration does not reveal which users exist.
         """
-        is_correct = await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
-        if not is_correct and self._running is not None:
-            account = self._running.account
-            self._failures[account] = self._failures.get(account, 0) + 1
+        is_correct = False  # a cancelled attempt counts as a failure
+        try:
+            is_correct = await self._run_in_thread(lambda: self._verify(password_hash, password))
+        finally:
+            if not is_correct and self._running is not None:
+                account = self._running.account
+                self._failures[account] = self._failures.get(account, 0) + 1
         return is_correct
+
+    async def _run_in_thread(self, function: Callable[[], _T]) -> _T:
+        """Run `function` in the hashing thread, to its end even if the caller is cancelled."""
+        work = asyncio.wrap_future(self._thread.submit(function))
+        self._work = work
+        return await asyncio.shield(work)
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
         """Do the work of `verify`, in the hashing thread."""

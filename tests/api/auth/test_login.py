@@ -6,6 +6,7 @@ message. The method "Stream" is the streaming RPC over which kvclient, this proj
 """
 
 import asyncio
+import threading
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -22,6 +23,7 @@ from kvstore.callers import Account, Scheduler
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
+from tests.waiting import WAIT_S
 
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
@@ -169,6 +171,39 @@ async def test_crowd_with_one_password_needs_the_thread_once_and_overtakes_no_gu
 
         await node.call("root", "UserChangePassword", name="alice", password="new")
         assert (await log_in("right"))[0] == LOGIN_FAILED
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("cancellations", [0, 1, 2])
+async def test_cancelled_guess_takes_its_whole_turn_and_counts_as_a_failure(monkeypatch, cancellations):
+    checker = passwords.PasswordChecker()
+    scheduler = Scheduler()
+    guesser, neighbor = (scheduler.open(scheduler.pool("test"), "host") for _ in range(2))
+    may_finish = threading.Event()
+    answered = []
+
+    async def guess() -> None:
+        async with checker.wait_in_queue(guesser, "root"):
+            await checker.verify(None, "wrong")
+
+    async def log_in_with_remembered_password(account: Account) -> None:
+        async with checker.wait_in_queue(account, "root", needs_thread=lambda: False):
+            answered.append(account)
+
+    monkeypatch.setattr(passwords, "hash_password", lambda _password: may_finish.wait(WAIT_S))
+    async with asyncio.TaskGroup() as tasks:
+        guessing = tasks.create_task(guess())
+        for _ in range(cancellations):
+            await asyncio.sleep(0)
+            guessing.cancel()
+        for account in (guesser, neighbor):
+            tasks.create_task(log_in_with_remembered_password(account))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        answered_early = answered.copy()
+        may_finish.set()
+    assert not answered_early
+    assert answered == [neighbor, guesser]
 
 
 @pytest.mark.parametrize(("event", "user"), [("denied", ""), ("denied", "mallory"), ("login_failed", "alice")])

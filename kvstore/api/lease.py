@@ -299,8 +299,11 @@ class _RenewalStream:
 
         lease_ids = [self._pending[number] for number in numbers]
         self._detector.on_started(self._loop.time())
+        # A loop that opens a stream for each renewal may spread them over connections and nodes, where no detector
+        # sees it. So the first renewal of a stream never waits.
+        is_urgent = numbers[0] == 0 or self._detector.is_loop
         try:
-            renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=self._detector.is_loop))
+            renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=is_urgent))
         except ApiError as error:
             self._detector.on_ended(self._loop.time())
             self._fail(error)

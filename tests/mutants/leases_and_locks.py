@@ -11,6 +11,7 @@ from typing import Final
 from kvstore.api import concurrency
 from kvstore.api.concurrency import WaitQueues
 from kvstore.api.frontend import Frontend
+from kvstore.api.lease import _RenewalStream
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.requests.leases import LeaseManager, Renewals
 from kvstore.replica.requests.stopwatch import Stopwatch
@@ -179,6 +180,11 @@ MUTANTS: Final = (
         "keeps the lease clock going while the last node sends its clients away",
         Edit(Frontend.shed_clients, "if is_futile():", "if False:"),
         test="tests/server/test_fleet.py::test_stop_of_all_nodes_does_not_use_up_leases[1]",
+    ),
+    Mutant(
+        "makes the first renewal of a stream wait for a shared slot",
+        Edit(_RenewalStream._start, "numbers[0] == 0", "False"),
+        test="tests/server/test_fleet.py::test_loop_with_a_new_stream_for_each_renewal_keeps_its_leases[3-True]",
     ),
     Mutant("does not retry renewals", Edit(Renewals._requeue, "lease_ids & self._waiting.keys()", "()")),
     # Attached keys

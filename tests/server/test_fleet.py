@@ -2,15 +2,16 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from itertools import cycle
 from pathlib import Path
 from random import Random
 
 import pytest
 from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, PutRequest
 
-from benchmarks.fleet.services import MEMBERS_PREFIX, Fleet
+from benchmarks.fleet.services import MEMBERS_PREFIX, Fleet, _Connection, _encode_request
 from benchmarks.load.channel import Channel
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import until
@@ -39,10 +40,25 @@ async def connect(endpoint: str) -> AsyncIterator[Channel]:
         channel.close()
 
 
-async def time_renewal(channel: Channel, lease_id: int) -> float:
-    started_at = time.monotonic()
-    await channel.call("Lease/LeaseKeepAlive", LeaseKeepAliveRequest(ID=lease_id))
-    return time.monotonic() - started_at
+@asynccontextmanager
+async def kept_stream(endpoint: str, lease_id: int) -> AsyncIterator[Callable[[], Awaitable[float]]]:
+    """Renew a lease on a new stream. Yield a function that renews it again there, and returns the seconds taken."""
+    host, _, port = endpoint.rpartition(":")
+    transport, connection = await asyncio.get_running_loop().create_connection(_Connection, host, int(port))
+    request = LeaseKeepAliveRequest(ID=lease_id)
+    answers: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def time_renewal() -> float:
+        started_at = time.monotonic()
+        connection.write(_encode_request(stream_id, request))
+        await answers.get()
+        return time.monotonic() - started_at
+
+    with closing(transport):
+        stream_id = connection.open_stream("Lease/LeaseKeepAlive", request, answers.put_nowait)
+        await answers.get()
+        await asyncio.sleep(0.15)  # so that the next renewal does not look like part of a loop
+        yield time_renewal
 
 
 async def count_slots_per_second(cluster: VirtualCluster, *, seconds: float = 3) -> float:
@@ -64,10 +80,10 @@ async def test_independent_renewals_on_one_connection_share_slots_too(virtual_cl
     """A proxy's connection looks like this."""
     lease = await virtual_cluster.client().grant_lease(60)
     random = Random(0)
-    async with connect(virtual_cluster.endpoint(1)) as channel, asyncio.TaskGroup() as tasks:
+    async with kept_stream(virtual_cluster.endpoint(1), lease.lease_id) as time_renewal, asyncio.TaskGroup() as tasks:
         counting = tasks.create_task(count_slots_per_second(virtual_cluster))
         while not counting.done():
-            tasks.create_task(time_renewal(channel, lease.lease_id))
+            tasks.create_task(time_renewal())
             await asyncio.sleep(random.uniform(0, 0.03))
     assert counting.result() <= SLOTS_PER_SECOND_MAX
 
@@ -75,18 +91,35 @@ async def test_independent_renewals_on_one_connection_share_slots_too(virtual_cl
 async def test_lone_renewal_is_answered_at_once(virtual_cluster: VirtualCluster) -> None:
     lease = await virtual_cluster.client().grant_lease(TTL_S)
     for endpoint in virtual_cluster.endpoints:
-        async with connect(endpoint) as channel:
+        async with kept_stream(endpoint, lease.lease_id) as time_renewal:
             for pause_s in (0.15, 0.45):  # the second ends just after a tick of the lease clock
-                assert await time_renewal(channel, lease.lease_id) < AT_ONCE_S
+                assert await time_renewal() < AT_ONCE_S
                 await asyncio.sleep(pause_s)
+
+
+@pytest.mark.parametrize("keeps_connections", [True, False])
+@pytest.mark.parametrize("node_count", [1, 2, 3])
+async def test_loop_with_a_new_stream_for_each_renewal_keeps_its_leases(
+    virtual_cluster: VirtualCluster, node_count: int, keeps_connections: bool
+) -> None:
+    """Go's `KeepAliveOnce` takes the nodes in turn, and a script that calls curl keeps no connection."""
+    client = virtual_cluster.client()
+    leases = await asyncio.gather(*(client.grant_lease(TTL_S) for _ in range(20 * TTL_S)))
+    channels: dict[str, Channel] = {}
+    async with AsyncExitStack() as stack:
+        for lease, endpoint in zip(leases, cycle(virtual_cluster.endpoints[:node_count])):
+            if not keeps_connections or endpoint not in channels:
+                channels[endpoint] = await stack.enter_async_context(connect(endpoint))
+            await channels[endpoint].call("Lease/LeaseKeepAlive", LeaseKeepAliveRequest(ID=lease.lease_id))
+    assert len(await client.list_leases()) == len(leases)
 
 
 async def test_loop_of_renewals_does_not_wait_for_the_slots_of_a_fleet(virtual_cluster: VirtualCluster) -> None:
     lease = await virtual_cluster.client().grant_lease(60)
     async with running_fleet(virtual_cluster.endpoints, 30):
         for endpoint in virtual_cluster.endpoints:
-            async with connect(endpoint) as channel:
-                waits_s = [await time_renewal(channel, lease.lease_id) for _ in range(10)]
+            async with kept_stream(endpoint, lease.lease_id) as time_renewal:
+                waits_s = [await time_renewal() for _ in range(10)]
             assert sum(wait_s > AT_ONCE_S for wait_s in waits_s) <= 2
 
 
@@ -95,7 +128,7 @@ async def test_stopping_node_admits_nobody_and_sheds_its_clients_gradually(virtu
     endpoint = virtual_cluster.endpoint(node_id)
     frontend = virtual_cluster.frontend(node_id)
     async with running_fleet([endpoint], 100, ttl_s=60), connect(endpoint) as newest:
-        await time_renewal(newest, lease_id=1)
+        await newest.call("Lease/LeaseKeepAlive", LeaseKeepAliveRequest(ID=1))
         stopping = asyncio.create_task(virtual_cluster.terminate(node_id))
         await until(lambda: frontend.connections < 90)
 

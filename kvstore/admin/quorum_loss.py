@@ -63,7 +63,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         backup: The file to create.
 
     Raises:
-        AdminError: If the state database is missing, corrupt or of an unsupported format, or `backup` exists.
+        AdminError: If the state database is missing, empty, corrupt or of an unsupported format, or `backup` exists.
     """
     state_db = require_file(data_dir, "state.db")
     if backup.exists():
@@ -103,9 +103,16 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
                     configurations += (meta.cluster_info.configuration,)
                 replayed_slots = _replay_log(log, store)
         except (AdminError, StorageError) as error:
-            return SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
-        store.checkpoint()
-    return SalvageSummary(replayed_slots=replayed_slots, log_error=None, configurations=configurations)
+            summary = SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
+        else:
+            summary = SalvageSummary(replayed_slots=replayed_slots, log_error=None, configurations=configurations)
+            store.checkpoint()
+        if store.applied_end == 0:
+            raise AdminError(
+                f"{data_dir} holds no data: its state is empty, as after kv-admin rebuild or an unfinished join, "
+                "and its log cannot replace it; use another node's directory or a backup"
+            )
+    return summary
 
 
 def _replay_log(log: sqlite3.Connection, store: Store) -> int:

@@ -5,6 +5,7 @@ A client with `exactly_once=False` uses etcd's unary RPCs instead of kvstore's s
 
 import itertools
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from kvclient import Client, ClusterChanged
 
 from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.cli.admin import cli
-from kvstore.recovery.replica import open_log
+from kvstore.recovery.replica import open_log, open_store
 from tests.waiting import WAIT_S, block_until
 
 
@@ -88,7 +89,12 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
 
 
 @pytest.mark.slow
-def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):
+def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(kv_cluster):
+    with Client(kv_cluster.endpoint(1), timeout=WAIT_S, exactly_once=False) as client:
+        client.put("key", "value")
+    kv_cluster.restart(1)  # a graceful stop commits the state, which would be refused if it were empty
+    kv_cluster.kill(1)
+    survivor = kv_cluster.data_dir / "1"
     (survivor / "acceptor.db-wal").unlink(missing_ok=True)
     (survivor / "acceptor.db").write_bytes(b"garbage" * 1000)
     result = force_new_cluster(survivor)
@@ -97,3 +103,26 @@ def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):
     for directory in (survivor, survivor / "missing"):
         result = force_new_cluster(directory)
         assert (result.exit_code, "Error: " in result.output) == (3, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("log_fate", ["whole", "truncated", "reset", "corrupt"])
+def test_deleted_state_is_refused_unless_the_log_replaces_it(survivor, tmp_path, log_fate):
+    backup = tmp_path / "backup.db"
+    to_backup = ["force-new-cluster", str(survivor), "--to-backup", str(backup)]
+    flags = ["--log"] if log_fate == "reset" else []
+    assert CliRunner().invoke(cli, ["rebuild", str(survivor), *flags]).exit_code == 0
+    assert CliRunner().invoke(cli, to_backup).exit_code == 3
+
+    # The next start creates an empty state, which stays empty while no peer is up.
+    with closing(open_log(survivor, node_id=1, has_peers=True)) as log:
+        _, store = open_store(log)
+        store.close()
+        if log_fate == "truncated":
+            log.truncate(first_slot=1)
+    if log_fate == "corrupt":
+        (survivor / "acceptor.db").write_bytes(b"garbage" * 1000)
+
+    for result in (CliRunner().invoke(cli, to_backup), force_new_cluster(survivor)):
+        assert result.exit_code == (0 if log_fate == "whole" else 3), result.output
+    assert backup.exists() == (log_fate == "whole")

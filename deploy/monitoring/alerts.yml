@@ -93,7 +93,7 @@ groups:
         expr: |
           kvstore_disk_free_bytes{job=~".*kvstore.*"}
           < 2 * kvstore_disk_free_min_bytes{job=~".*kvstore.*"}
-          + etcd_mvcc_db_total_size_in_bytes{job=~".*kvstore.*"} / 4
+          + etcd_mvcc_db_total_size_in_bytes{job=~".*kvstore.*"}
         for: 1m
         labels: { severity: warning }
         annotations:

@@ -29,7 +29,7 @@ _HYSTERESIS: Final = 1.125  # a node is no longer low at this multiple of the mi
 _RETRY_S_MAX: Final = 60.0  # the longest pause before the node starts again after a failed write
 
 # The recommended size of a volume is a multiple of the database quota, plus a fixed amount.
-_VOLUME_QUOTAS: Final = 4
+_VOLUME_QUOTAS: Final = 5
 _VOLUME_EXTRA_MIB: Final = 256
 VOLUME_ADVICE: Final = f"{_VOLUME_QUOTAS} times the quota plus {_VOLUME_EXTRA_MIB} MiB"
 """`advised_volume_bytes` in words."""

@@ -259,17 +259,18 @@ def _diagnose_alarms_and_certificates(node: NodeReport) -> Iterator[Finding]:
 
 
 def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:
-    """Find a volume that is nearly full, or too small for the data in the store.
+    """Find a volume that has barely room for a snapshot, or is too small for the data in the store.
 
     The volume is not compared with the quota, because most stores stay far below their quota.
     """
     free_bytes = node.value("kvstore_disk_free_bytes")
-    volume_bytes = free_bytes + node.value("etcd_mvcc_db_total_size_in_bytes") + node.value("kvstore_log_size_bytes")
+    database_bytes = node.value("etcd_mvcc_db_total_size_in_bytes")
+    volume_bytes = free_bytes + database_bytes + node.value("kvstore_log_size_bytes")
     quota_bytes = node.value("etcd_server_quota_backend_bytes")
     used_bytes = int(min(node.value("etcd_mvcc_db_total_size_in_use_in_bytes"), quota_bytes))
     is_too_small = used_bytes > 0 and volume_bytes < _VOLUME_FRACTION_MIN * advised_volume_bytes(used_bytes)
-    is_nearly_full = free_bytes < 2 * node.value("kvstore_disk_free_min_bytes")
-    if is_too_small or is_nearly_full:
+    lacks_room_for_snapshot = free_bytes < database_bytes + 2 * node.value("kvstore_disk_free_min_bytes")
+    if is_too_small or lacks_room_for_snapshot:
         problem = f"it has only {volume_bytes / 2**20:.0f} MiB of disk space, with {free_bytes / 2**20:.0f} MiB free"
         remedy = "free space, or enlarge the volume"
         if quota_bytes < inf:

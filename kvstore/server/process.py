@@ -14,7 +14,6 @@ from typing import Final, NoReturn
 
 from kvstore.acceptor_log.errors import DiskFull, LogRollbackDetected, StorageError
 from kvstore.net.partitions import Partitions
-from kvstore.peers.snapshot.install import StateInTheWay
 from kvstore.recovery.replica import HistoryDiverged
 from kvstore.server.config import ServerConfig
 from kvstore.server.listening import serving_probes_only
@@ -60,8 +59,6 @@ async def serve(config: ServerConfig) -> None:
         except (DiskFull, StateFull) as error:
             disk_space.on_write_failed(monotonic_clock())
             logger.warning("a write found the disk full; closed the databases", extra={"reason": error})
-        except StateInTheWay as reason:
-            logger.warning("deleted the outdated state.db; starting again", extra={"reason": reason})
         except ClusterExists:
             logger.info("found an existing cluster; joining it")
             config = replace(config, may_bootstrap=False)
@@ -108,8 +105,8 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
 
         if server.failure.done():
             failure = server.failure.result()
-            if isinstance(failure, ClusterMismatch | DiskFull | StateFull | StateInTheWay | HistoryDiverged):
-                raise failure  # `serve` handles a lack of room, a divergence, `ClusterExists` and `NodeRemoved`
+            if isinstance(failure, ClusterMismatch | DiskFull | StateFull | HistoryDiverged):
+                raise failure  # `serve` handles a full disk, a divergence, `ClusterExists` and `NodeRemoved`
             if isinstance(failure, StateCorrupt | LogRollbackDetected):
                 _restart_process(failure)
             _abort_process(failure)

@@ -15,7 +15,7 @@ from kvstore.api.auth.audit import AuditLog
 from kvstore.api.backend import NodeLimits
 from kvstore.callers.write_window import WriteWindow
 from kvstore.peers.bootstrap.divergence import Divergence
-from kvstore.peers.snapshot.install import SnapshotFetcher, StateInTheWay
+from kvstore.peers.snapshot.install import SnapshotFetcher
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import RaiseVersion
@@ -111,7 +111,7 @@ async def run_node(
     port.show_node_metrics(NodeMetrics(node, log, transport, is_verified=lambda: storage.is_verified))
 
     tasks = {
-        "snapshot fetcher": _fetch_snapshots(fetcher, node, supervisor),
+        "snapshot fetcher": fetcher.run(replica, node.post),
         "quarantine": restart_when_quarantined(node, serving, config, supervisor),
     }
     async with supervisor.running(tasks):
@@ -139,14 +139,6 @@ async def run_node(
             node.stop()
             await asyncio.wait([node_loop])
             node.wait_for_disk_threads()
-
-
-async def _fetch_snapshots(fetcher: SnapshotFetcher, node: Node, supervisor: Supervisor) -> None:
-    """Fetch the snapshots that peers offer. End the node if its old state must be deleted to make room."""
-    try:
-        await fetcher.run(node.replica, node.post)
-    except StateInTheWay as reason:  # not a failure of the task, which would be logged as an error
-        supervisor.fail(reason)
 
 
 def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseException], None]) -> None:

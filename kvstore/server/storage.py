@@ -16,7 +16,6 @@ from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
 from kvstore.acceptor_log.opening import reassign_unused_log
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.snapshot.files import DiskSnapshotFiles
-from kvstore.peers.snapshot.install import StateInTheWay
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.recovery.replica import check_not_diverged, open_log, open_store, reset_log_if_removed
 from kvstore.server.config import ServerConfig
@@ -91,8 +90,6 @@ async def open_storage(
     try:
         with closing(store):
             yield storage
-        if supervisor.failure.done() and isinstance(supervisor.failure.result(), StateInTheWay):
-            log.directory.delete_state()  # makes room for the snapshot that the next start fetches
     finally:
         _close_log(storage, supervisor)
 

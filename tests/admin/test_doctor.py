@@ -25,6 +25,7 @@ SYNC = "etcd_disk_wal_fsync_duration_seconds"
         ({f"{SYNC}_count": 10, f"{SYNC}_sum": 2}, "takes 200 ms"),
         ({"kvstore_index_size_bytes": 9, "kvstore_index_quota_bytes": 10}, "at 90% of its quota"),
         ({"kvstore_disk_free_min_bytes": 1}, "0 MiB of disk space"),
+        ({"etcd_mvcc_db_total_size_in_bytes": 1}, "0 MiB of disk space"),
         ({"kvstore_alarm_active": 1}, "NOSPACE alarm"),
         ({"kvstore_tls_certificate_expiry_timestamp_seconds": 1}, "0 days left"),
         ({"kvstore_impaired": 1}, "impaired: stalled state"),
@@ -38,7 +39,7 @@ def test_problem_is_found(metrics, problem):
     assert problem in str(list(diagnose([healthy, other], [])))
 
 
-@pytest.mark.parametrize(("volume_mib", "used_mib", "count"), [(4256, 1000, 0), (3256, 1000, 1), (3256, 100, 0)])
+@pytest.mark.parametrize(("volume_mib", "used_mib", "count"), [(5256, 1000, 0), (4256, 1000, 1), (4256, 100, 0)])
 def test_volume_that_the_store_outgrows_is_found(volume_mib, used_mib, count):
     sizes_mib = {
         "etcd_server_quota_backend_bytes": 1000,
@@ -48,7 +49,7 @@ def test_volume_that_the_store_outgrows_is_found(volume_mib, used_mib, count):
     }
     samples = [Sample(name, {}, size_mib * 2**20) for name, size_mib in sizes_mib.items()]
     findings = list(diagnose([NodeReport("a:1", leader=1, samples=samples)], []))
-    assert len(findings) == str(findings).count("needs 4256 MiB") == count
+    assert len(findings) == str(findings).count("needs 5256 MiB") == count
 
 
 @pytest.mark.parametrize(("mode", "count"), [("off", 0), ("allow", 1), ("prefer", 1), ("require", 0)])

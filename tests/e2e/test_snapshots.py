@@ -223,7 +223,7 @@ def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs("mount")
-def test_follower_without_room_for_two_databases_catches_up(tmp_path: Path) -> None:
+def test_follower_without_room_for_two_databases_catches_up_after_the_advised_rebuild(tmp_path: Path) -> None:
     flags = (*SHORT_LOG_RETENTION, "--disk-free-min-mib=4")
     with (
         mounted_tmpfs(tmp_path / "3", size_mib=100),
@@ -239,9 +239,12 @@ def test_follower_without_room_for_two_databases_catches_up(tmp_path: Path) -> N
         others.put("small", "new")
         restart_to_drop_send_queues(cluster)
         cluster.restart(3)
+        wait_for_output(cluster, 3, "kv-admin rebuild")
+        cluster.kill(3)
+        kv_admin("rebuild", cluster.node_dir(3))
+        cluster.restart(3)
         cluster.wait_settled()
         assert get_value(follower, "small") == b"new"
-        assert cluster.log_path(3).read_text().count("deleted the outdated state.db") == 1
 
 
 @pytest.mark.slow

@@ -75,24 +75,9 @@ MUTANTS: Final = (
         test=f"{_SCENARIOS}::test_node_without_room_says_so_and_waits_for_room[False-True]",
     ),
     Mutant(
-        "keeps an outdated state that leaves no room for a snapshot",
-        Edit(SnapshotFetcher._should_delete_state, "self._store.size_bytes()", "0"),
-        test=f"{_SCENARIOS}::test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot[True]",
-    ),
-    Mutant(
-        "deletes a state that another lagging voter needs",
-        Edit(SnapshotFetcher._is_quorum_ahead, "(configuration, ahead)", "(configuration, peers)"),
-        test=f"{_SCENARIOS}::test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy[True-True]",
-    ),
-    Mutant(
         "starts a transfer that garbage leaves no room for",
         Edit(SnapshotSender._wait_until_ready, "self._replica.quota.pressure() < Pressure.SAVE_ROOM", "True"),
         test=f"{_SCENARIOS}::test_snapshot_starts_only_once_garbage_leaves_room_for_the_writes_during_it",
-    ),
-    Mutant(
-        "deletes its state although the snapshot still does not fit",
-        Edit(SnapshotFetcher._should_delete_state, "self._store.size_bytes()", "(1 << 40)"),
-        test=f"{_SCENARIOS}::test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot[False]",
     ),
     Mutant(
         "asks only the members that it knew for its first snapshot",

@@ -73,8 +73,7 @@ class Writer:
             await self._client.delete_range(bytes(self._key_bytes), self._turn.to_bytes(self._key_bytes))
         await asyncio.sleep(0.004)
         # With so small a quota, the formula's constant could hide a file that is too large.
-        size_bytes_max = advised_volume_bytes(QUOTA_BYTES) - advised_volume_bytes(0)
-        assert self._cluster.node(self._cluster.leader).store.size_bytes() < size_bytes_max
+        assert self._cluster.node(self._cluster.leader).store.size_bytes() < 4 * QUOTA_BYTES
 
 
 async def back_up_repeatedly(node: Node) -> None:

@@ -14,8 +14,10 @@ from kvstore.sim.engine.disk import FREE_MIN_BYTES
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.events import SnapshotInstalled
+from kvstore.sim.linearizability.model import Delete
 from tests.sim.helpers import (
     any_follower,
+    call,
     collect_events,
     read,
     start_world,
@@ -253,95 +255,33 @@ def test_node_without_room_says_so_and_waits_for_room(has_state: bool, fills_up_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("would_fit", [True, False])
-def test_outdated_state_is_deleted_only_if_that_makes_room_for_the_snapshot(would_fit: bool) -> None:
-    world = start_world(log_slots_max=32, cached_slots_max=8)
-    leader = wait_for_election(world)
-    write_keys(world, bytes(5000))
-    wait_until_caught_up(world)
-    lagging = any_follower(world)
-    machine = world.machines[lagging]
-    acceptor_id = machine.disk.acceptor_id
-    state_bytes = machine.store.size_bytes()
-    world.crash(lagging)
-    write_keys(world, b"new")
-    growth_bytes = world.machines[leader].store.size_bytes() - state_bytes
-    leave_available(machine, MARGIN_BYTES + (growth_bytes + state_bytes // 2 if would_fit else 0))
-    world.restart(lagging)
-    wait(world, lambda: installs(world) or machine.snapshot_problem)
-    assert installs(world) == would_fit
-    if not would_fit:
-        assert machine.is_up
-        assert machine.store.get(b"0")[0] == bytes(5000)
-        machine.disk.volume.clear()
-    check_caught_up(world, lagging, b"new")
-    assert machine.disk.acceptor_id == acceptor_id
-
-
-def restart_with_room_for_one_database(world: World, node: int, *, state_bytes: int) -> Machine:
-    """Restart `node` with too little room for the leader's snapshot, unless it deletes its `state_bytes`."""
-    snapshot_bytes = world.machines[world.leader()].store.size_bytes()
-    leave_available(world.machines[node], MARGIN_BYTES + snapshot_bytes - state_bytes // 2)
-    for peer in world.up_nodes:
-        world.network.add_fault(SLOW_LINK, peer, node, LinkFault(delay_s=0.1))
-    world.restart(node)
-    wait(world, lambda: world.machines[node].is_up)
-    return world.machines[node]
-
-
-def leave_behind(world: World, node: int) -> int:
-    """Give `node` a large state, stop it until it needs a snapshot, and return the size of that state."""
-    write_keys(world, bytes(15_000), range(FEW_KEYS))
-    machine = world.machines[node]
-    machine.replica.commit_state()
-    state_bytes = machine.store.size_bytes()
-    world.crash(node)
-    write_keys(world, b"new", range(FEW_KEYS))
-    return state_bytes
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("is_leader_lost", "is_third_up"), [(True, True), (False, True), (True, False)])
-def test_outdated_state_is_kept_while_the_sender_has_the_only_other_copy(
-    is_leader_lost: bool, is_third_up: bool
-) -> None:
-    """The third node has voted for the newest slots, but has missed some that are in the outdated state."""
-    world = start_world(log_slots_max=32, cached_slots_max=4096)
+@pytest.mark.parametrize("leader_dies_after_s", [0, 1, 5])
+def test_follower_with_room_for_one_database_keeps_its_state_and_votes(leader_dies_after_s: float) -> None:
+    world = start_world(log_slots_max=32, cached_slots_max=4096)  # the latter also limits how far ahead a node votes
     leader = wait_for_election(world)
     lagging, third = (n for n in world.machine_ids if n != leader)
-    world.crash(third)
-    write_keys(world, b"missed", range(KEYS, KEYS + FEW_KEYS))
-    leave_available(world.machines[third], MARGIN_BYTES)
-    world.restart(third)
-    world.run_for(35)  # until no peer retains its log for the snapshot that the third node asked for
-    state_bytes = leave_behind(world, lagging)
-    if not is_third_up:
-        world.crash(third)
-    machine = restart_with_room_for_one_database(world, lagging, state_bytes=state_bytes)
-    world.run_until(lambda: not machine.is_up, within_s=3)
-    if is_leader_lost:
-        world.crash(leader)
-    world.machines[third].disk.volume.clear()
-    if not is_third_up:
-        world.restart(third)
-    wait(world, lambda: world.caught_up([lagging, third]) and world.leader() is not None)
-    assert read(world, third, b"%d" % KEYS) == b"missed"
-    assert read(world, third, b"0") == b"new"
-    world.check_histories()
+    machine = world.machines[lagging]
+    old_value = bytes(15_000)
+    write_keys(world, old_value, range(FEW_KEYS))
+    machine.replica.commit_state()
+    state_bytes = machine.store.size_bytes()
+    world.crash(lagging)
+    write_keys(world, b"new", range(FEW_KEYS))
+    snapshot_bytes = world.machines[leader].store.size_bytes()
+    leave_available(machine, MARGIN_BYTES + snapshot_bytes - state_bytes // 2)
+    begin_slow_transfer(world, lagging, delay_s=0.1)
 
-
-@pytest.mark.slow
-def test_follower_with_room_for_one_database_recovers_without_the_leader() -> None:
-    world = start_world(log_slots_max=32, cached_slots_max=8)
-    leader = wait_for_election(world)
-    lagging = any_follower(world)
-    machine = restart_with_room_for_one_database(world, lagging, state_bytes=leave_behind(world, lagging))
-    wait(world, lambda: not machine.is_up)
-    wait(world, lambda: transfers(world) > 1)
+    world.run_for(leader_dies_after_s)
     world.crash(leader)
-    wait(world, lambda: machine.is_up)
-    assert read(world, lagging, b"0") == b"new"
-    world.check_histories()
+    wait(world, lambda: world.leader() == third)
+    assert call(world, third, Delete(b"1")).deleted == 1  # a put could meet the NOSPACE alarm
+    assert machine.store.get(b"0")[0] == old_value
+    wait(world, lambda: machine.snapshot_problem)
+    assert "kv-admin rebuild" in machine.snapshot_problem
+
+    machine.disk.volume.clear()
+    world.restart(leader)
+    check_caught_up(world, lagging, b"new")
 
 
 @pytest.mark.slow

@@ -32,10 +32,10 @@ networkPolicy:
   clientsFrom: [] # the release's own pods always may
   metricsFrom: []
 
-# Each node's volume needs 4 times the quota plus 256 MiB. The quota is 8 GiB by default (--quota-backend-bytes).
+# Each node's volume needs 5 times the quota plus 256 MiB. The quota is 8 GiB by default (--quota-backend-bytes).
 # These settings cannot be changed after installation.
 storage:
-  size: 35Gi # the file system keeps some for itself
+  size: 44Gi # the file system keeps some for itself
   className: "" # by default the cluster's default class
 
 tls:

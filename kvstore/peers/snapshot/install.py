@@ -11,9 +11,8 @@ is the only step in which the loop waits for the disk, and the thread's last syn
 Installing a snapshot discards the node's log, so the log is preferred: a download is abandoned as soon as the node
 applies a slot by other means.
 
-A volume need not have room for two databases. If the snapshot fits only in place of the outdated state, the node
-deletes its state and starts again, as after `kv-admin rebuild`. The node keeps its promises and votes, which are in the
-log. It does not delete a state that other lagging voters would need if the sender were lost.
+A node without room for both databases reports that and waits. It never deletes its state to make room: it could then
+not vote until the download ends, and one more failure would stop the cluster.
 """
 
 import asyncio
@@ -26,7 +25,6 @@ from typing import Final, Protocol, TypeAlias
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.snapshot.send import Post, RunBlocking, between_iterations
 from kvstore.peers.snapshot.stream import Frame, FrameDecoder, FrameKind, InvalidSnapshot, SnapshotWriter, Summary
@@ -78,10 +76,6 @@ class SnapshotFiles(Protocol):
         """Switch `store` to the download, atomically and durably."""
 
 
-class StateInTheWay(Exception):
-    """The node must delete its outdated state and start again, to have room for a snapshot."""
-
-
 class _NotNeeded(Exception):
     """The snapshot would not help."""
 
@@ -112,9 +106,7 @@ class SnapshotFetcher:
         self._run_blocking = run_blocking
         # Completed with the next peer that offers a snapshot.
         self._offer: asyncio.Future[AcceptorId] | None = None
-        # For each peer, this node's `applied_end` when that peer last offered a snapshot.
-        self._applied_end_at_offer: dict[AcceptorId, int] = {}
-        self._replica: Replica | None = None  # None while the node is starting
+        self._is_serving = False  # False while the node is starting
         self._lacks_room = False
         # The store's `applied_end` when the download began, and the lowest `applied_end` of a useful snapshot.
         self._applied_end = 0
@@ -151,17 +143,12 @@ class SnapshotFetcher:
 
     def offer(self, source: AcceptorId) -> None:
         """Tell `run` that the log of `source` lacks slots that this node needs. A running download continues."""
-        self._applied_end_at_offer[source] = self._store.applied_end
         if self._offer is not None and not self._offer.done():
             self._offer.set_result(source)
 
     async def run(self, replica: Replica, post: Post) -> None:
-        """Install the snapshots that peers offer to a running replica, until cancelled.
-
-        Raises:
-            StateInTheWay: If a peer has begun to send a snapshot that fits only in the place of the state.
-        """
-        self._replica = replica
+        """Install the snapshots that peers offer to a running replica, until cancelled."""
+        self._is_serving = True
         try:
             while True:
                 source = await self._next_offer()
@@ -322,8 +309,7 @@ class SnapshotFetcher:
             self._writing = asyncio.ensure_future(self._run_blocking(self._create_writer))
 
     def _create_writer(self) -> None:
-        is_serving = self._replica is not None
-        self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=is_serving)
+        self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=self._is_serving)
 
     def _discard(self) -> None:
         self._writer = None
@@ -353,12 +339,12 @@ class SnapshotFetcher:
         needed_bytes = self._summary.size_bytes
         if room_bytes >= needed_bytes:
             needed_bytes += room_bytes
-        if self._should_delete_state(self._summary.size_bytes):
-            raise StateInTheWay(f"a snapshot of {self._summary.size_bytes} bytes does not fit beside it")
         reason = (
             f"no room for a snapshot of {self._summary.size_bytes} bytes: "
             f"free another {needed_bytes - room_bytes} bytes on the data volume, or enlarge it"
         )
+        if self._is_serving:
+            reason += "; or, if all other nodes are ready, stop this one and delete its state with kv-admin rebuild"
         if not self._lacks_room:
             logger.error("cannot fetch a snapshot", extra={"reason": reason})
         self._lacks_room = True
@@ -369,30 +355,6 @@ class SnapshotFetcher:
                 self._on_enough_room()
             if not self._lacks_room or self._room_bytes >= needed_bytes:
                 return
-            if self._should_delete_state(self._summary.size_bytes):
-                # Download again first: the state is deleted only if a peer still sends the snapshot.
-                return
-
-    def _should_delete_state(self, size_bytes: int) -> bool:
-        """Return whether deleting the state is safe and would make room for a snapshot of `size_bytes`."""
-        if self._replica is None or self._replica.is_quarantined or self._has_log_resumed:
-            return False
-        if self._replica.status().first_slot == 0:  # the next start would build the same state again from the log
-            return False
-        would_fit = size_bytes <= self._room_bytes + self._store.size_bytes()
-        return would_fit and self._is_quorum_ahead(self._replica)
-
-    def _is_quorum_ahead(self, replica: Replica) -> bool:
-        """Return whether a quorum of other voters has every slot that this node has applied.
-
-        This preserves the invariant "Safe truncation". A peer's offer proves that the peer is ahead of this node. An
-        unreachable peer does not count, because it may lag even further.
-        Only the newest configuration counts: a voter that it has removed would never make an offer.
-        """
-        configuration = replica.configurations()[-1].configuration
-        peers = set(configuration.voters) - {replica.status().acceptor_id}
-        ahead = {peer for peer in peers if self._applied_end_at_offer.get(peer) == self._store.applied_end}
-        return is_quorum(configuration, ahead)
 
     def _on_enough_room(self) -> None:
         """Withdraw the report that the node lacks room, if there was such a report."""

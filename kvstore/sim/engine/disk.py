@@ -48,10 +48,6 @@ class SimulatedVolume:
         """Let another program take all but `leave_bytes` of the free space."""
         self._free_bytes = min(self._free_bytes, leave_bytes)
 
-    def release(self, size_bytes: int) -> None:
-        """Give back the space of a deleted file."""
-        self._free_bytes += size_bytes
-
     def clear(self) -> None:
         """Give the node ample space again."""
         self._free_bytes = _CAPACITY_BYTES

@@ -7,7 +7,6 @@ loop itself is in `SimulatedProcess`, of which each start creates a new instance
 
 import enum
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -22,7 +21,7 @@ from kvstore.paxos.effects import Status
 from kvstore.paxos.types import AcceptorId, NodeId, Slot, WriteId
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
-from kvstore.peers.snapshot.install import SnapshotFetcher, StateInTheWay
+from kvstore.peers.snapshot.install import SnapshotFetcher
 from kvstore.peers.snapshot.send import SnapshotSender
 from kvstore.peers.transport.handshake import Channel, Handshake
 from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
@@ -297,21 +296,9 @@ class Machine:
         """Fetch a snapshot from a peer whose log lacks slots that this node needs."""
         if self._fetcher is None:
             self._fetcher = self._snapshot_fetcher(self.process.log, self.store)
-            self.tasks.spawn(self._fetch_snapshots(self._fetcher), lambda _: self._restart_without_state())
+            self.tasks.spawn(self._fetcher.run(self.replica, self.process.post))
             self.tasks.wake()
         self._fetcher.offer(source)
-
-    async def _fetch_snapshots(self, fetcher: SnapshotFetcher) -> None:
-        """Install snapshots until there is no room for one beside the current state database."""
-        with suppress(StateInTheWay):
-            await fetcher.run(self.replica, self.process.post)
-
-    def _restart_without_state(self) -> None:
-        """Delete the state database to make room for a snapshot, and restart the node."""
-        self.disk.volume.release(self.store.size_bytes())
-        self.kill("its state is in the way of a snapshot")
-        self.lose_state()
-        self.scheduler.after(self.settings.paxos.heartbeat_s, self.start_if_down)
 
     def _snapshot_fetcher(self, log: MemoryAcceptorLog, store: Store) -> SnapshotFetcher:
         async def fetch(source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:

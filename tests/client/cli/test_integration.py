@@ -158,7 +158,7 @@ def test_lock_loss_terminates_the_command(start_cli, client):
     (lease,) = client.list_leases()
     client.revoke_lease(lease)
     assert holder.wait(WAIT_S) == ExitCode.FAILED
-    assert "was lost: expired or revoked" in error_line(holder.stderr.read())
+    assert "was lost: expired or revoked" in holder.stderr.readlines()[-1]
 
 
 @pytest.mark.slow

@@ -159,6 +159,25 @@ async def test_many_holders_share_one_connection_and_leave_no_stream(tmp_path, t
         assert len(connection._streams) == 1, "only the session is left"
 
 
+@pytest.mark.parametrize(("count", "keeps_all_streams"), [(20, True), (80, False)])
+async def test_renewals_keep_their_streams_on_a_limited_number_of_connections(
+    tmp_path, traffic, monkeypatch, count, keeps_all_streams
+):
+    """A renewal on a new stream does not wait to share a slot."""
+    monkeypatch.setattr("kvclient._connection.grpc.STREAMS_MAX", 2)
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        client = default_client(cluster)
+        leases = [client.lease(10) for _ in range(count)]
+        for lease in leases:
+            await lease.acquire()
+            await asyncio.sleep(0.04)
+        await asyncio.sleep(4)
+        await traffic.count_for(11)
+        assert (not traffic.calls) == keeps_all_streams
+        assert not traffic.dials
+        assert all(lease.is_held for lease in leases)
+
+
 @pytest.mark.parametrize(("down", "callers"), [((1, 2), 0), ((1, 2), 5), ((1, 2, 3), 0)])
 async def test_outage_costs_about_one_dial_a_second_and_delays_no_later_call(tmp_path, traffic, down, callers):
     async def keep_calling() -> None:

@@ -384,11 +384,6 @@ class Connection(asyncio.BufferedProtocol):
         """Whether `open` may be called."""
         return len(self._streams) < self._streams_max and not self.is_draining
 
-    @property
-    def is_crowded(self) -> bool:
-        """Whether more than half of the streams that the connection allows are open."""
-        return 2 * len(self._streams) > self._streams_max
-
     def open(
         self,
         method: str,

@@ -20,6 +20,8 @@ from kvclient._connection.retry import Failure
 from kvclient._connection.unary import Answer, UnaryCall
 
 _STREAMS_TO_TRY: Final = 3  # even with a single endpoint
+# Streams stay open on this many connections, or about 4,000 leases. More could use up the client's connections.
+_KEPT_CONNECTIONS_MAX: Final = 32
 
 
 async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: float, *, cluster_id: int) -> int:
@@ -56,8 +58,9 @@ class Renewer:
         # pace. So a reused stream that has become slow is closed.
         is_falling_behind = self._stream is not None and elapsed_s > timeout_s / 2
         self._stream = answer.stream
-        # Streams are not kept on a crowded connection, or thousands of leases would use up the client's connections.
-        if is_falling_behind or answer.stream.connection.is_crowded:
+        connection = answer.stream.connection
+        may_keep = connection in pool.channels[connection.endpoint].connections[:_KEPT_CONNECTIONS_MAX]
+        if is_falling_behind or not may_keep:
             self.close()
         return answer.result
 

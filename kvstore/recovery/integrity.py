@@ -4,6 +4,10 @@ A corrupt SQLite page can hide rows without any read failing. Missing key revisi
 in-memory key index is loaded. The server verifies the other tables before serving from them, unless a clean shutdown
 left a marker with the file's current size and mtime.
 
+After an unclean shutdown, SQLite's pages are checked too, before anything is written. Checksums cannot replace that:
+a wrong list of free pages lets a write overwrite intact rows, and a wrong interior page hides a row from garbage
+collection but not from a scan, so that a deleted key returns at the next start.
+
 The marker does not rule out bit rot. The *scrub* finds bit rot by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
 A node with a corrupt log stops voting, since it may have forgotten earlier votes.
@@ -67,20 +71,17 @@ def _fingerprint(state_db: Path) -> bytes:
 async def verify_state(
     state_db: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP, with_history: bool = True
 ) -> None:
-    """Check a state database's pages, row checksums and cross-table references, in a worker thread.
+    """Check a state database's row checksums and cross-table references, in a worker thread.
 
     Args:
         state_db: The database file. The node may keep writing to it during the check.
         cpu_share: Fraction of one core to spend on the rows.
         rows_per_step: Number of rows to check in one read transaction.
-        with_history: Whether to check the key revisions and SQLite's page structure too. Pass False if they were
-            just checked while the database was opened.
+        with_history: Whether to check the key revisions too. Pass False if a `Store` has just loaded them.
 
     Raises:
         StateCorrupt: If the database is corrupt.
     """
-    if with_history:
-        await _run_check(check_pages, state_db)
     verification = Verification(with_history=with_history)
     is_done = False
     while not is_done:
@@ -89,18 +90,24 @@ async def verify_state(
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
 
 
-async def scrub(state_db: Path, read_decided: ReadDecided, status: Callable[[], Status]) -> None:
+async def scrub(
+    state_db: Path, read_decided: ReadDecided, status: Callable[[], Status], are_pages_checked: bool = False
+) -> None:
     """Verify the state database and the decided slots of the log periodically, until cancelled.
 
     Args:
         read_decided: Reads the log, given a start, an end and a limit in bytes.
         status: Returns the current Paxos status, which gives the range of decided slots in the log.
+        are_pages_checked: Whether the first round can skip the check of the pages, which runs at full speed.
 
     Raises:
         StateCorrupt: If the state database is corrupt.
         StorageError: If the log is corrupt or unreadable.
     """
     while True:
+        if not are_pages_checked:
+            await _run_check(check_pages, state_db)
+        are_pages_checked = False
         await verify_state(state_db, cpu_share=_SCRUB_CPU_SHARE, rows_per_step=_SCRUB_ROWS_PER_STEP)
         await _verify_log(read_decided, status)
         await asyncio.sleep(_SCRUB_INTERVAL_S)

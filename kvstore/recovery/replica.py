@@ -11,8 +11,9 @@ database keeps a copy of such records, from which recovery completes the log.
 import logging
 import sqlite3
 import struct
+import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -64,6 +65,7 @@ from kvstore.system.timing import StageTimers
 logger = logging.getLogger(__name__)
 
 _LOG_READ_BYTES: Final = 1 << 20
+_PROGRESS_INTERVAL_S: Final = 5.0  # between the log lines of a long start
 _BALLOT: Final = struct.Struct("<QQ")  # precedes the value of an unlogged record
 # Marker files that make the next start replace a database.
 _CORRUPT_STATE_MARKER: Final = "state-corrupt"
@@ -284,14 +286,29 @@ def _load_store(
         on_failure.callback(connection.close)
         with ThreadPoolExecutor(1) as thread:
             check = thread.submit(check_pages, state_db) if after_crash else None
-            store = Store(connection, timers=timers)
-        if check is not None:
-            check.result()
+            store = Store(connection, timers=timers, on_progress=_progress_logger())
+            if check is not None:
+                while wait([check], timeout=_PROGRESS_INTERVAL_S).not_done:  # SQLite does not tell how far it is
+                    logger.info("checking the pages of state.db, which was not closed cleanly")
+                check.result()
         # Recovery needs these rows. Find corruption in them while the state can still be replaced.
         store.configurations()
         store.unlogged_records()
         on_failure.pop_all()
     return connection, store
+
+
+def _progress_logger() -> Callable[[float], None]:
+    """Return a function that logs the share of the rows that has been loaded, at intervals."""
+    next_line_at = time.monotonic() + _PROGRESS_INTERVAL_S
+
+    def log_if_due(share: float) -> None:
+        nonlocal next_line_at
+        if time.monotonic() >= next_line_at:
+            next_line_at = time.monotonic() + _PROGRESS_INTERVAL_S
+            logger.info("loading state.db", extra={"percent": int(100 * share)})
+
+    return log_if_due
 
 
 def recover_replica(

@@ -51,7 +51,7 @@ def background_tasks(
         "readers": leave_stuck_readers(node, directory.state, storage.disk_space),
         "files": _fail_without_files(directory, config.embedded_socket, fail),
         # Look for corruption in the stored data.
-        "scrub": scrub(directory.state, node.read_decided, node.replica.status),
+        "scrub": scrub(directory.state, node.read_decided, node.replica.status, storage.are_pages_checked),
         # An operator may have left a new root password in the data directory while the node was stopped.
         "root password": apply_root_password_reset(config.data_dir, node, audit),
         # Warn the operator of network problems.

@@ -79,6 +79,7 @@ async def recover(
             membership.transport, storage.snapshot_files, min_applied_end=needed.min_applied_end
         )
         storage.is_verified = True  # the sender verified the snapshot, and its checksums matched
+        storage.are_pages_checked = True
         replica = build_replica(now=monotonic_clock())
 
     _, log_end = log.slot_range

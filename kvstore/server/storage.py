@@ -39,6 +39,7 @@ class Storage:
         store: The state.
         connection: The SQLite connection that `store` was opened with. Installing a snapshot makes it obsolete.
         is_verified: Whether the state was closed cleanly, or has been checked for corruption since.
+        are_pages_checked: Whether this start has checked the state's pages, or has written them all from a snapshot.
     """
 
     log: SqliteAcceptorLog
@@ -47,6 +48,7 @@ class Storage:
     snapshot_files: DiskSnapshotFiles
     disk_space: DiskSpace
     is_verified: bool
+    are_pages_checked: bool
 
     async def verify(self) -> None:
         """Check the tables that were not read when the store was opened, or raise `StateCorrupt`.
@@ -87,7 +89,7 @@ async def open_storage(
         connection, store = open_store(log, timers, after_crash=not is_verified)
         on_failure.pop_all()
 
-    storage = Storage(log, store, connection, files, disk_space, is_verified)
+    storage = Storage(log, store, connection, files, disk_space, is_verified, are_pages_checked=not is_verified)
     try:
         with closing(store):
             yield storage

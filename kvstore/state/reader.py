@@ -62,7 +62,13 @@ class StoreReader:
         self.limits = limits
         self._row_observer: Callable[[bytes, int], None] | None = None
 
-    def _load_parts(self, database: Database, index: KeyIndex | None, scattered_writes: ScatteredWrites) -> None:
+    def _load_parts(
+        self,
+        database: Database,
+        index: KeyIndex | None,
+        scattered_writes: ScatteredWrites,
+        on_progress: Callable[[float], None],
+    ) -> None:
         """Build all parts of the state from `database`. If `index` is None, rebuild the key index from the rows."""
         self._database = database
         self._connection = database.connection
@@ -72,7 +78,7 @@ class StoreReader:
         self._rows.observer = self._row_observer
 
         if index is None:
-            index = load_key_index(self._rows.all_keys_and_headers())
+            index = load_key_index(self._rows.all_keys_and_headers(on_progress))
             granted_ids = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted_ids.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")

@@ -360,6 +360,7 @@ class Store(StoreMaintainer):
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
         timers: Measure the duration of commits, for metrics. They have no influence on the state.
+        on_progress: Called with the share of the rows, up to 1, that the key index has loaded.
     """
 
     def __init__(
@@ -368,8 +369,10 @@ class Store(StoreMaintainer):
         limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
         timers: StageTimers | None = None,
+        on_progress: Callable[[float], None] = lambda _share: None,
     ) -> None:
         super().__init__(limits, timers or StageTimers())
+        self._on_progress = on_progress
         self.load_database(connection)
 
     def load_database(self, connection: sqlite3.Connection, index: KeyIndex | None = None) -> None:
@@ -397,7 +400,7 @@ class Store(StoreMaintainer):
     def _load(self, index: KeyIndex | None) -> None:
         """Rebuild the in-memory state from the committed database, reusing the key index if `index` is given."""
         self._load_count += 1
-        self._load_parts(self._database, index, self.scattered_writes)
+        self._load_parts(self._database, index, self.scattered_writes, self._on_progress)
         self._executor = Executor(
             self._keyspace,
             self._members,

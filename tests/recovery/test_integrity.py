@@ -5,7 +5,7 @@ import os
 import resource
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -71,3 +71,18 @@ def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Pat
 def test_missing_database_is_corruption(tmp_path: Path) -> None:
     with pytest.raises(StateCorrupt, match="unable to open"):
         asyncio.run(integrity.scrub(tmp_path / "state.db", AsyncMock(), AsyncMock()))
+
+
+async def test_only_the_first_scrub_relies_on_the_check_at_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state_db = tmp_path / "state.db"
+    Store(open_state(state_db)).close()
+    log_check = AsyncMock(side_effect=[None, AssertionError("the second scrub has not checked the pages")])
+    monkeypatch.setattr(integrity, "find_page_error", Mock(return_value="a page is damaged"))
+    monkeypatch.setattr(integrity, "_verify_log", log_check)
+    monkeypatch.setattr(integrity, "_SCRUB_CPU_SHARE", 1.0)
+    monkeypatch.setattr(integrity, "_SCRUB_INTERVAL_S", 0)
+    with pytest.raises(StateCorrupt, match="a page is damaged"):
+        await integrity.scrub(state_db, AsyncMock(), Mock(), are_pages_checked=True)
+    assert log_check.call_count == 1

@@ -34,6 +34,7 @@ from kvstore.state.store import Store
 from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
+from tests.state.helpers import put, run_in_one_slot
 
 GARBAGE = b"this is no database" * 100
 BATCH = CommandBatch(version=LATEST_CLUSTER_VERSION).SerializeToString()
@@ -95,6 +96,19 @@ def test_corrupt_page_header_is_found_after_a_crash(log: SqliteAcceptorLog) -> N
         file.write(b"\1")
     with opened_store(log, after_crash=True) as store:
         assert store.applied_end == 0
+
+
+def test_a_long_load_logs_its_progress(
+    log: SqliteAcceptorLog, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with opened_store(log) as store:
+        run_in_one_slot(store, *(put(b"%d" % number) for number in range(500)))
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
+    monkeypatch.setattr("kvstore.recovery.replica._PROGRESS_INTERVAL_S", 0)
+    with caplog.at_level("INFO", "kvstore"), opened_store(log):
+        percents = [record.__dict__["percent"] for record in caplog.records]
+    assert percents == sorted(percents)
+    assert 0 < percents[0] < percents[-1] == 100
 
 
 def test_state_marked_corrupt_is_not_reused(log: SqliteAcceptorLog) -> None:

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -26,6 +27,7 @@ from kvstore.admin.quorum_loss import salvage
 from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
 from kvstore.peers.transport.snapshots import SnapshotTransferError
+from kvstore.recovery import integrity
 from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server import background, storage
 from kvstore.server.config import Address, ServerConfig
@@ -212,6 +214,24 @@ def test_offline_backup_refuses_bad_state(
     with pytest.raises(AdminError, match="corrupt"):
         salvage(config.data_dir, tmp_path / "backup.db")  # backs up a stopped node's data directory
     assert not (tmp_path / "backup.db").exists()
+
+
+@pytest.mark.parametrize("was_closed_cleanly", [True, False])
+async def test_a_start_and_its_first_scrub_check_the_pages_once(
+    config: ServerConfig, monkeypatch: pytest.MonkeyPatch, was_closed_cleanly: bool
+) -> None:
+    page_check = Mock(wraps=integrity.find_page_error)
+    log_check = AsyncMock()  # the last step of a scrub
+    monkeypatch.setattr(integrity, "find_page_error", page_check)
+    monkeypatch.setattr(integrity, "_verify_log", log_check)
+    monkeypatch.setattr(integrity, "_SCRUB_CPU_SHARE", 1.0)
+    monkeypatch.setattr(background, "scrub", integrity.scrub)
+    if not was_closed_cleanly:
+        os.utime(config.data_dir / "state.db", ns=(0, 0))
+    async with unstarted_server(config) as (server, _):
+        await server.start()
+        await until(lambda: log_check.called)
+    assert page_check.call_count == 1
 
 
 async def test_node_is_live_but_unavailable_until_verified(

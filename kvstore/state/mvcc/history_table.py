@@ -342,14 +342,18 @@ class HistoryTable:
             row, revision, _, version, _, previous, *_, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
-    def all_keys_and_headers(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
+    def all_keys_and_headers(
+        self, on_progress: Callable[[float], None] = lambda _share: None
+    ) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
         """Yield the keys and packed headers of all rows, in pages, and finally check that no row was missing.
 
         This takes most of a restart's time, so it works on whole columns, without a Python loop over the rows.
+        `on_progress` is called after each page, with the share of the rows that has been read.
 
         Raises:
             StateCorrupt: If a row is altered, out of order or missing.
         """
+        expected = expected_row_count(self._connection, next_row_id=self.next_row_id)
         count = 0
         last = 0
         with closing(self._connection.execute(f"{_HEADERS} FROM revisions t ORDER BY id")) as cursor:
@@ -365,6 +369,7 @@ class HistoryTable:
                 count += len(rows)
                 last = rows[-1]
                 yield keys, headers
+                on_progress(count / max(expected, count))
         check_row_count(self._connection, count=count, last=last, next_row_id=self.next_row_id)
 
 

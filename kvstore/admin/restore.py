@@ -42,6 +42,7 @@ from kvstore.state.database.tables import RUNS
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
 from kvstore.state.intervals import Interval
 from kvstore.state.limits import StateLimits
+from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.restore import describe_restored_backup, prepare_for_restore
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
@@ -137,15 +138,11 @@ def restore(
     try:
         scratch.mkdir(mode=0o700)
         with backup.open("rb") as source:
-            sha256_prefix = _extract_database(source, new_state_db, backup, progress)
-        with closing(sqlite3.connect(new_state_db)) as connection:
-            _refuse_acceptor_log(connection, backup)
-            _check_database(connection)
-            _refuse_prerelease_state(connection, backup)
+            sha256_prefix, index = _extract_database(source, new_state_db, backup, progress)
 
         with closing(open_state(new_state_db)) as connection:
-            store = Store(connection)
-            verify_rows(new_state_db)
+            store = Store(connection, index=index)
+            verify_rows(new_state_db, with_history=index is None)
             _check_cluster_version(store)
             if replay is not None:
                 replay(store)
@@ -246,8 +243,15 @@ def write_backup(state_db: Path, backup: Path) -> None:
     sync_directory(backup.parent)
 
 
-def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Callable[[int], None]) -> str:
-    """Create the database `target` from a backup, and return a prefix of the backup's SHA-256."""
+def _extract_database(
+    source: BinaryIO, target: Path, backup: Path, progress: Callable[[int], None]
+) -> tuple[str, KeyIndex | None]:
+    """Create the database `target` from a backup, and make sure that it is safe to read.
+
+    Returns:
+        A prefix of the backup's SHA-256, and the key index of the verified history. The index is None for a copy of
+        a `state.db`, whose history has yet to be verified.
+    """
     if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
         raise UnusableBackup(
             f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
@@ -256,16 +260,24 @@ def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Ca
     digest = hashlib.sha256()
     if os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) == SNAPSHOT_MAGIC:
         with closing(create_scratch_state(target)) as connection:
-            writer = SnapshotWriter(connection, StateLimits(), with_index=False)
+            writer = SnapshotWriter(connection, StateLimits(), verifies_history=True)
             for frame in _read_frames(source, digest, progress):
                 if frame.kind is FrameKind.TABLES:  # before the writer verifies rows by this release's rules
+                    if writer.next_row:
+                        raise InvalidSnapshot("its tables follow its history")
                     with closing(open_frame(frame.payload)) as tables:
                         _refuse_prerelease_state(tables, backup)
                 writer.write(frame)
+        index = writer.index
     else:
         with target.open("xb") as file:
             file.writelines(_read_chunks(source, digest, progress, trailer_bytes=0))
-    return digest.hexdigest()[:16]
+        with closing(sqlite3.connect(target)) as connection:
+            _refuse_acceptor_log(connection, backup)
+            _check_database(connection)
+            _refuse_prerelease_state(connection, backup)
+        index = None
+    return digest.hexdigest()[:16], index
 
 
 def _read_chunks(

@@ -160,10 +160,10 @@ def _verify_step(state_db: Path, verification: Verification, rows_max: int) -> b
         return verification.step(connection, rows_max=rows_max)
 
 
-def verify_rows(state_db: Path) -> None:
+def verify_rows(state_db: Path, *, with_history: bool = True) -> None:
     """Check a state database's row checksums and cross-table references, or raise `StateCorrupt`."""
     with closing(sqlite3.connect(state_db, isolation_level=None)) as connection:
-        verification = Verification()
+        verification = Verification(with_history=with_history)
         while not verification.step(connection, rows_max=10_000):
             pass
 

@@ -359,6 +359,7 @@ class Store(StoreMaintainer):
     Args:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
+        index: The key index of this database, if the caller has built it.
         timers: Measure the duration of commits, for metrics. They have no influence on the state.
         on_progress: Called with the share of the rows, up to 1, that the key index has loaded.
     """
@@ -368,12 +369,13 @@ class Store(StoreMaintainer):
         connection: sqlite3.Connection,
         limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
+        index: KeyIndex | None = None,
         timers: StageTimers | None = None,
         on_progress: Callable[[float], None] = lambda _share: None,
     ) -> None:
         super().__init__(limits, timers or StageTimers())
         self._on_progress = on_progress
-        self.load_database(connection)
+        self.load_database(connection, index)
 
     def load_database(self, connection: sqlite3.Connection, index: KeyIndex | None = None) -> None:
         """Validate and load a database. To switch to another one, call `close` first.

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from kvstore.state.database.schema import create_or_validate, read_progress, write_fingerprint
-from kvstore.state.database.verification import Verification
+from kvstore.state.database.verification import Verification, verify_history_from
 from kvstore.state.errors import StateCorrupt, translate_open_error
 from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import check_row_count, check_rows, expected_row_count
@@ -40,7 +40,10 @@ FRAME_ROWS_MAX: Final = 8192
 
 _FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and CRC-32 of the payload
 _HISTORY_FRAME_BYTES: Final = 2 << 20  # of keys and values; a single row may exceed it
+# Holds the pages of a frame's rows even if they are half empty, so that several queries read them from the file once.
+_CACHE_KIB: Final = 2 * _HISTORY_FRAME_BYTES >> 10
 _HISTORY: Final = "revisions"
+_FIRST_FRAME_ROWS_MAX: Final = 128  # the size of the rows is not known yet
 _VERIFIED_ROWS_PER_STEP: Final = 10_000
 
 
@@ -138,6 +141,7 @@ def _begin(connect: Callable[[], sqlite3.Connection]) -> sqlite3.Connection:
     source = connect()
     try:
         (page_bytes,) = source.execute("PRAGMA page_size").fetchone()
+        source.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
         source.execute("ATTACH ':memory:' AS frame")
         source.execute(f"PRAGMA frame.page_size = {page_bytes}")
         source.execute("BEGIN")
@@ -169,11 +173,11 @@ def _read_frames(
     yield Frame(FrameKind.TABLES, payload)
 
     start = max(summary.first_row, 1)
-    rows_max = frame_rows_max
+    rows_max = min(_FIRST_FRAME_ROWS_MAX, frame_rows_max)
     while start < row_id_end:
         with closing(_begin(connect)) as connection:
-            payload, start, row_count = _copy_history(connection, start, row_id_end, rows_max)
-        rows_max = min(2 * row_count + 1, frame_rows_max)
+            payload, start, rows_that_fit = _copy_history(connection, start, row_id_end, rows_max)
+        rows_max = min(rows_that_fit, frame_rows_max)
         with closing(open_frame(payload)) as frame:
             history_check.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
@@ -203,7 +207,7 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
     """Copy as many history rows with ids in [`start`, `end`) as fit in one frame.
 
     Returns:
-        The frame's payload, the `start` of the next frame, and the number of rows copied.
+        The frame's payload, the `start` of the next frame, and how many rows of this size fit in a frame.
     """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
     while True:
@@ -211,10 +215,10 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
             f"SELECT count(*), max(id), total(size) FROM (SELECT id, length(key) + length(record) AS size {rows})",  # noqa: S608
             (start, end, rows_max),
         ).fetchone()
+        rows_that_fit = int(0.9 * count * _HISTORY_FRAME_BYTES / max(size_bytes, 1))
+        rows_max = max(rows_that_fit, 1)
         if size_bytes <= _HISTORY_FRAME_BYTES or count == 1:
             break
-        rows_that_fit = int(0.9 * count * _HISTORY_FRAME_BYTES / size_bytes)
-        rows_max = max(rows_that_fit, 1)
     if not count or last_id < start:
         raise StateCorrupt(f"rows {start} to {end - 1} are missing")
 
@@ -222,7 +226,7 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
     _create_in_frame(source, sql)
     source.execute(f"INSERT OR FAIL INTO frame.{_HISTORY} SELECT * {rows}", (start, end, count))
     source.execute("COMMIT")
-    return source.serialize(name="frame"), last_id + 1, count
+    return source.serialize(name="frame"), last_id + 1, rows_max
 
 
 def _create_in_frame(source: sqlite3.Connection, sql: str) -> None:
@@ -327,7 +331,8 @@ class SnapshotWriter:
         connection: An empty database.
         limits: The limits that the sender must have too.
         in_background: See `KeyIndexLoader`.
-        with_index: If False, `index` ends up empty, and the checks that need it are left to opening a `Store`.
+        verifies_history: Whether to verify each history row. A peer's rows need no check: the peer has just verified
+            them, and `FrameDecoder` has verified the frame's checksum.
 
     Attributes:
         next_row: The row id at which an interrupted stream can be resumed.
@@ -340,15 +345,16 @@ class SnapshotWriter:
         limits: StateLimits,
         *,
         in_background: bool = False,
-        with_index: bool = True,
+        verifies_history: bool = False,
     ) -> None:
         self.connection = connection
         self.next_row = 0
         self.index: KeyIndex | None = None
         self._limits = limits
         self._loader = KeyIndexLoader(in_background=in_background)
-        self._with_index = with_index
+        self._verifies_history = verifies_history
         self._row_count = 0
+        connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
         create_or_validate(connection, limits)
 
     def write(self, frame: Frame) -> None:
@@ -396,16 +402,16 @@ class SnapshotWriter:
     def _write_history(self) -> None:
         connection = self.connection
         connection.execute(f"INSERT OR FAIL INTO main.{_HISTORY} SELECT * FROM frame.{_HISTORY}")  # noqa: S608
-        # The sender has verified the rows, and `FrameDecoder` has verified the frame's checksum.
         first, last = connection.execute(f"SELECT min(id), max(id) FROM frame.{_HISTORY}").fetchone()  # noqa: S608
-        if first is None or first < self.next_row:
+        if first is None or first < max(self.next_row, 1):
             raise StateCorrupt(f"a frame starts at row {first}, but row {self.next_row} or a later one is next")
+        if self._verifies_history:
+            verify_history_from(connection, first)
 
         rows = connection.execute(f"SELECT key, header FROM frame.{_HISTORY} ORDER BY id").fetchall()  # noqa: S608
         try:
-            if self._with_index:
-                keys, headers = zip(*rows, strict=True)
-                self._loader.add(keys, headers)
+            keys, headers = zip(*rows, strict=True)
+            self._loader.add(keys, headers)
         except TypeError as error:
             raise StateCorrupt(f"a row from {first} to {last} has a column of the wrong type") from error
         self._row_count += len(rows)

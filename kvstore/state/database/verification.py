@@ -61,12 +61,17 @@ class _TableScan:
             placeholders = _bind(parameters, "last", last_key)
             clause += f" AND ({key}) <= ({placeholders})"
 
+        self.verify(connection, clause, parameters)
+        return last_key
+
+    def verify(self, connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
+        """Verify the checksums and the rules for the rows that `clause`, a FROM and a WHERE, selects."""
+        key = ", ".join(self.key)
         self.check(connection, clause, parameters)
         for rule in self.rules:
             bad_key = connection.execute(f"SELECT {key} {clause} AND ({rule.violation}) LIMIT 1", parameters).fetchone()
             if bad_key is not None:
                 raise StateCorrupt(f"{rule.message} ({self.table} {', '.join(map(repr, bad_key))})")
-        return last_key
 
 
 def _bind(parameters: dict[str, Any], prefix: str, values: tuple[Any, ...]) -> str:
@@ -125,6 +130,12 @@ def _plan(*, with_history: bool) -> list[_TableScan]:
     if not with_history:
         return [*_TABLES]
     return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
+
+
+def verify_history_from(connection: sqlite3.Connection, first_row: int) -> None:
+    """Verify the rows of `revisions` from the id `first_row` on, and their references, or raise `StateCorrupt`."""
+    parameters = read_progress(connection)._asdict() | {"first_row": first_row}
+    _HISTORY.verify(connection, "FROM revisions t WHERE t.id >= :first_row", parameters)
 
 
 def count_steps(connection: sqlite3.Connection, *, rows_max: int) -> int:

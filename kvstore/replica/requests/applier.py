@@ -119,11 +119,11 @@ class Applier:
         self._enqueue(decided)
         timers = self._timers
         started_at = timers.clock()
-        size_bytes = self._apply_backlog()
+        size_bytes, is_idle = self._apply_backlog()
         timers.apply.observe(timers.clock() - started_at)
 
         self.has_backlog = bool(self._backlog)
-        self._maintainer.on_applied(now, size_bytes=size_bytes)
+        self._maintainer.on_applied(now, size_bytes=size_bytes, is_idle=is_idle)
         self._proposals.stopwatch.on_decided(decided, now)
 
     def _enqueue(self, decided: Sequence[DecidedValue]) -> None:
@@ -145,18 +145,19 @@ class Applier:
             self._backlog.append(queued)
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
 
-    def _apply_backlog(self) -> int:
+    def _apply_backlog(self) -> tuple[int, bool]:
         """Work on the backlog until it is empty or this iteration's budget is spent, except during a checkpoint.
 
         Returns:
-            The size in bytes of the batches that were completed.
+            The size in bytes of the batches that were completed, and whether they all only kept leases alive.
         """
         if self._store.phase is Phase.CHECKPOINTING:
             self._scan_new_backlog_slots()
-            return 0
+            return 0, True
 
         budget = self._config.apply_work_max
         size_bytes = 0
+        is_idle = True
         resumed, self._suspended = self._suspended, None
         if resumed is not None:
             # A slot that spans iterations gets a smaller budget. This keeps the iterations short, which matters
@@ -171,6 +172,7 @@ class Applier:
                     self._suspended = work
                     break
             else:
+                is_idle = is_idle and _only_keeps_leases(self._backlog[0].batch)
                 slot_bytes = self._dequeue()
                 size_bytes += slot_bytes
                 if resumed:
@@ -180,7 +182,7 @@ class Applier:
                 budget -= 1 + slot_bytes // BYTES_PER_WORK_UNIT
 
         self._scan_new_backlog_slots()
-        return size_bytes
+        return size_bytes, is_idle
 
     def _apply_slot(self, queued: _QueuedSlot) -> Resumable[None]:
         """Apply one slot to the store, and pass the results to the writes that wait for them."""
@@ -220,6 +222,13 @@ class Applier:
             lease_ids = [] if batch is None else _leases_ended_by(batch)
             self._ending_leases_by_slot.append(lease_ids)
             self._ending_leases.update(lease_ids)
+
+
+def _only_keeps_leases(batch: CommandBatch | None) -> bool:
+    """Return whether a slot does nothing but renew leases or, if its batch is empty, advance their clock."""
+    if batch is None:
+        return False
+    return all(entry.HasField("update_leases") and not entry.update_leases.expire for entry in batch.entries)
 
 
 def _leases_ended_by(batch: CommandBatch) -> list[int]:

@@ -20,6 +20,9 @@ from kvstore.state.store import StoreMaintainer
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
+# The interval for slots that only keep leases alive. They never stop while a lease exists, and each commit rewrites
+# whole pages. A longer interval would save little more, and leave more slots to decide again after a crash.
+_IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
 _GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
 _GC_ROWS: Final = 128  # rows to garbage-collect per step, plus one for each row written since the previous step
@@ -172,16 +175,23 @@ class DiskScheduler:
         if has_history_grown or self._collector.must_wake:
             self.due_at = now
 
-    def on_applied(self, now: float, *, size_bytes: int) -> None:
-        """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`."""
+    def on_applied(self, now: float, *, size_bytes: int, is_idle: bool) -> None:
+        """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`.
+
+        `is_idle` says that the slots only renewed leases or advanced their clock.
+        """
         self._uncommitted_bytes += size_bytes
         has_many_rows = self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX
+        is_collecting = self._collector.next_deadline < inf  # its deletions would pile up in the open transaction
         if has_many_rows or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
-            self.due_at = now
-            self._commit_at = now
-        elif self._commit_at == inf:
-            self._commit_at = now + _COMMIT_INTERVAL_S
-            self.due_at = min(self.due_at, self._commit_at)
+            commit_at = now
+        elif is_idle and not is_collecting:
+            commit_at = now + _IDLE_COMMIT_INTERVAL_S
+        else:
+            commit_at = now + _COMMIT_INTERVAL_S
+        if commit_at < self._commit_at:
+            self._commit_at = commit_at
+            self.due_at = min(self.due_at, commit_at)
 
         self.log_retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
         if self.log_retention.first_slot != self._truncation_target:

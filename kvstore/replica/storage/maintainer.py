@@ -166,9 +166,9 @@ class Maintainer:
         elif message.first_slot > self._paxos.decided_end:  # the sender's log lacks slots that this node needs
             self._snapshot_source = sender
 
-    def on_applied(self, now: float, *, size_bytes: int) -> None:
-        """Record that this iteration applied slots with a total size of `size_bytes`."""
-        self._scheduler.on_applied(now, size_bytes=size_bytes)
+    def on_applied(self, now: float, *, size_bytes: int, is_idle: bool) -> None:
+        """Record that this iteration applied slots. See `DiskScheduler.on_applied`."""
+        self._scheduler.on_applied(now, size_bytes=size_bytes, is_idle=is_idle)
         if self._is_replaying or self._has_history_grown():
             self._is_replaying = self._store.applied_end < self._replay_end
             self.propose_at = -inf

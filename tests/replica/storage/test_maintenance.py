@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 
 import pytest
+from kvproto.command_pb2 import Entry
 
 from kvstore.acceptor_log.directory import open_state_read_only
 from kvstore.paxos.types import Slot
@@ -143,6 +144,80 @@ def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
     assert (node.store.sqlite_committed_end, node.store.applied_end) == (committed, committed + 3)
     cluster.run_until(lambda: node.store.sqlite_committed_end == committed + 3)
     assert cluster.now - started_at <= 0.2
+
+
+def hold_lease(cluster: Cluster, *, ttl_s: int = 10) -> None:
+    """Grant lease 7, let that be committed, and renew the lease."""
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    cluster.write(leader, Entry(lease_grant={"ID": 7, "TTL": ttl_s}))
+    cluster.run(0.5)
+    leader.replica.keep_alive([7])
+    cluster.run(0.5)
+
+
+@pytest.mark.slow
+def test_renewals_and_ticks_are_committed_rarely(cluster: Cluster) -> None:
+    hold_lease(cluster)
+    committed_ends = {member.node_id: set() for member in cluster.up}
+    for _ in range(12):
+        cluster.leader().replica.keep_alive([7])
+        cluster.run(0.9)
+        for member in cluster.up:
+            committed_ends[member.node_id].add(member.store.sqlite_committed_end)
+    assert all(2 <= len(ends) <= 4 for ends in committed_ends.values())
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        put("key"),
+        Entry(auth={"user_add": {"name": "user"}}),
+        Entry(publish_member={"node_id": 1, "name": "renamed"}),
+        Entry(lease_grant={"ID": 8, "TTL": 10}),
+        Entry(lease_revoke={"ID": 7}),
+    ],
+    ids=lambda command: command.WhichOneof("command"),
+)
+def test_uncommitted_renewals_delay_no_other_commit(command: Entry) -> None:
+    cluster = Cluster(1)
+    hold_lease(cluster)
+    node = cluster.leader()
+    cluster.write(node, command)
+    end = node.store.applied_end
+    node.replica.keep_alive([7])
+    cluster.run(0.2)
+    assert node.store.sqlite_committed_end >= end
+
+
+def test_an_expiry_is_committed_as_soon_as_a_write() -> None:
+    cluster = Cluster(1)
+    hold_lease(cluster, ttl_s=2)
+    store = cluster.leader().store
+    cluster.run_until(lambda: store.leases.get(7) is None)
+    cluster.run(0.2)
+    assert store.sqlite_committed_end == store.applied_end
+
+
+def test_uncommitted_renewals_and_ticks_survive_a_crash_of_all_nodes(cluster: Cluster) -> None:
+    hold_lease(cluster)
+    cluster.run(2.0)
+    cluster.leader().replica.keep_alive([7])
+    cluster.run(1.5)
+    store = cluster.leader().store
+    assert store.applied_end - store.sqlite_committed_end > 5
+    end = store.applied_end
+    clock_ms = store.leases.clock.now_ms
+    remaining_s = store.leases.remaining_s(7)
+
+    node_ids = [member.node_id for member in cluster.up]
+    for node_id in node_ids:
+        cluster.crash(node_id)
+    for node_id in node_ids:
+        cluster.start(node_id)
+    cluster.run_until(lambda: all(member.store.applied_end >= end for member in cluster.up))
+    for member in cluster.up:
+        assert member.store.leases.clock.now_ms >= clock_ms
+        assert remaining_s - 1 <= member.store.leases.remaining_s(7) <= remaining_s
 
 
 def test_row_limit_forces_commit(monkeypatch) -> None:

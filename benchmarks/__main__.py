@@ -87,6 +87,11 @@ def _add_suite_command(suite: Suite) -> None:
     @click.option("--quick", is_flag=True, help="Use small sizes and do not save the results.")
     @click.option("--rounds", type=click.IntRange(min=1), help=f"Rounds per workload.  [default: {FULL.rounds}]")
     @click.option(
+        "--gigabytes",
+        type=click.FloatRange(min=0.001),
+        help=f"Size of the store in the suite `size`.  [default: {FULL.store_gigabytes:g}]",
+    )
+    @click.option(
         "--scratch",
         type=click.Path(file_okay=False, exists=True, path_type=Path),
         help="Parent of the nodes' data directories.  [default: the system's temporary directory]",
@@ -100,11 +105,19 @@ def _add_suite_command(suite: Suite) -> None:
         help="Also measure this kv-server, which is installed in a clone at another commit.",
     )
     def run_suite(
-        *, only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None, etcd: str, baseline: str | None
+        *,
+        only: tuple[str, ...],
+        quick: bool,
+        rounds: int | None,
+        gigabytes: float | None,
+        scratch: Path | None,
+        etcd: str,
+        baseline: str | None,
     ) -> None:
         console = Console(width=None if sys.stdout.isatty() else 180, markup=False)
         settings = QUICK if quick else FULL
         settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd, baseline=baseline or "")
+        settings = replace(settings, store_gigabytes=gigabytes or settings.store_gigabytes)
         names, results = _select(suite, only), {}
         if baseline and not any(suite.benchmarks[name].takes_baseline for name in names):
             raise click.UsageError(f"--baseline has no effect on {', '.join(names)}; run that in the baseline's clone")

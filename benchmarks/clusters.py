@@ -20,7 +20,7 @@ from kvstore.net.tls.authority import ensure_certificates
 from kvstore.system import processes
 from kvstore.testing.devcluster.cluster import LocalCluster
 
-_START_TIMEOUT_S: Final = 120.0
+_START_TIMEOUT_S: Final = 600.0  # a node with gigabytes of data takes minutes
 _PROXY_PORT_OFFSET: Final = 2  # from a node's client port
 
 T = TypeVar("T")

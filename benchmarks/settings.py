@@ -23,6 +23,7 @@ class Settings:
         listed_keys: Number of keys under the prefix that the range benchmarks read.
         bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.
         large_key_count: Number of keys in the large key space.
+        store_gigabytes: Total size of the values in the suite `size`.
         value_bytes: Size of each value.
         overload_in_flight: Concurrency levels tried in search of the saturation point.
         overload_factor: The overload benchmark runs at this multiple of the concurrency that saturates the cluster.
@@ -42,6 +43,7 @@ class Settings:
     listed_keys: int = 10_000
     bulk_keys: int = 50_000
     large_key_count: int = 1_000_000
+    store_gigabytes: float = 2.0
     value_bytes: int = 256
     overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
     overload_factor: int = 10
@@ -71,6 +73,7 @@ QUICK: Final = Settings(
     idle_s=4.0,
     flood_s=6.0,
     large_key_count=20_000,
+    store_gigabytes=0.1,
     overload_in_flight=(64, 256, 1024),
     fleet_divisor=20,
     fleet_ttl_s=5,

@@ -15,6 +15,7 @@ from benchmarks.suites import (
     membership,
     scaling,
     security,
+    size,
     storage,
     zones,
 )
@@ -26,6 +27,7 @@ SUITES: Final = (
     fleet.SUITE,
     embedded.SUITE,
     keys.SUITE,
+    size.SUITE,
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,
     security.SUITE,

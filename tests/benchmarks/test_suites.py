@@ -30,6 +30,7 @@ TINY = Settings(
     listed_keys=600,  # keys under "objects/", which the range benchmarks read
     bulk_keys=150,  # keys per bulk load or range delete
     large_key_count=1_000,  # size of the large key space
+    store_gigabytes=0.003,
     overload_in_flight=(32, 64),  # concurrency levels tried in search of the one that saturates the cluster
     overload_factor=2,  # the overload benchmark runs at this multiple of that level
     fleet_divisor=100,

@@ -2,7 +2,7 @@
 
 These calls are built on etcd's reads, watches and transactions, and need only the permissions for those requests. Past
 changes are *replayed* by a watch that starts at an old revision. Only their times and authors come from a service that
-etcd lacks.
+etcd lacks. To replay even one key, the server reads the changes of all keys, so a replay ends as early as it can.
 
 Compaction keeps the last put of each key that still exists, called a *kept put* here. Suppose that a key was last
 written in revision 5, and the store is compacted at revision 9. The server refuses to read at revision 7. But a read at
@@ -10,6 +10,7 @@ revision 9 shows `mod_revision` 5, which proves that the key had the same value 
 work for a prefix, because keys that were deleted before the compaction have left no trace.
 """
 
+import logging
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -53,10 +54,13 @@ from kvclient.model.values import BYTES, Codec, decode_entry
 
 __all__ = ["Change", "Diff", "Moment", "format_time", "parse_moment"]
 
+logger = logging.getLogger(__name__)
+
 Moment: TypeAlias = int | datetime | timedelta | str
 """A revision, a time, a duration ago on the cluster's clock, or text for `parse_moment`. A naive time is local."""
 
 _PROGRESS_POLL_S: Final = 0.02
+_NOTICE_INTERVAL_S: Final = 3.0  # between the log lines of a long replay
 _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10  # per request
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -172,6 +176,7 @@ class History(Generic[V]):
         self._reader = KeyReader(connections, namespace, self._timeout_s)
         self._next_revision = 0  # where the next page starts
         self._last_revision = 0  # where the last page ends; 0 before the first page
+        self._notice_at = monotonic() + _NOTICE_INTERVAL_S
 
     async def next_page(self, since: Moment | None) -> list[Change[V]] | None:
         """Return the next changes, or None after the last. No stream stays open between pages."""
@@ -271,7 +276,7 @@ class History(Generic[V]):
         The first call fixes the range of revisions. If `since` has been compacted, the first page holds kept puts.
         """
         if not self._last_revision:
-            self._last_revision = await self._current_revision()
+            self._last_revision = await self._end_of_history()
             since = 1 if since is None else since
             try:
                 self._next_revision = await self.revision_at(since) + 1
@@ -285,11 +290,20 @@ class History(Generic[V]):
         events, self._next_revision = await self._replay(self._next_revision, self._last_revision)
         return events
 
+    async def _end_of_history(self) -> int:
+        """Return a revision since which the keys have not changed. Only a single live key proves an earlier one."""
+        if self._keys.range_end:
+            return await self._current_revision()
+        result = await self._connections.run_unary(calls.range_(self._keys, keys_only=True), self._timeout_s)
+        return result.kvs[0].mod_revision if result.kvs else result.revision
+
     async def _replay(self, first_revision: int, last_revision: int) -> tuple[list[Event[bytes]], int]:
         """Return about one page of events, and the first revision of the next page. No revision spans two pages."""
         cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
         events: list[Event[bytes]] = []
         size_bytes = 0
+        # A server is silent while it passes over the changes of other keys, of which one revision has few.
+        may_be_silent = first_revision < last_revision
         deadline = monotonic() + self._timeout_s
 
         async with AsyncWatch[bytes](self._connections, cursor, timeout_s=self._timeout_s) as watch:
@@ -308,11 +322,31 @@ class History(Generic[V]):
                     if is_full and watch.revision >= event.revision:
                         return events, watch.revision + 1
                 elif watch.revision < last_revision:
+                    if watch._is_reconnecting:  # noqa: SLF001  # the search starts over, and could do so forever
+                        may_be_silent = False
                     if monotonic() > deadline:
-                        message = f"timed out reading the history after revision {watch.revision}; raise the timeout"
-                        raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
+                        await self._check_silent_replay(watch.revision, may_be_silent=may_be_silent)
+                        deadline = monotonic() + self._timeout_s
+                    self._log_if_slow(watch.revision, last_revision)
                     await watch._request_progress()  # noqa: SLF001  # the only way to learn that no event is left
         return events, last_revision + 1
+
+    async def _check_silent_replay(self, revision: int, *, may_be_silent: bool) -> None:
+        """Raise `KvError` unless a replay that has been silent since `revision` is worth waiting for.
+
+        It is if a replay of only the current revision succeeds. That needs a quorum, and a server that answers progress
+        requests, which old releases of etcd and its gRPC proxy do not.
+        """
+        if not may_be_silent:
+            message = f"timed out reading the history after revision {revision}; check the node, or raise the timeout"
+            raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
+        current = await self._current_revision()
+        await self._replay(current, current)
+
+    def _log_if_slow(self, revision: int, last_revision: int) -> None:
+        if monotonic() >= self._notice_at:
+            self._notice_at = monotonic() + _NOTICE_INTERVAL_S
+            logger.info("still searching revisions %d to %d for changes of %s", revision + 1, last_revision, self._name)
 
     async def diff(self, since: Moment, until: Moment | None) -> Diff[V]:
         """Compare two moments. See `Client.diff`."""
@@ -433,20 +467,23 @@ class History(Generic[V]):
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
 
         # The last change is usually the last put or a later delete, so try a short replay first. If that put only
-        # wrote the same value again, the whole history is needed.
+        # wrote the same value again, the history before it is needed. A folder must be replayed up to `base`, since
+        # no read shows a key that was created and deleted meanwhile.
+        end = last_put if last_put and not self._keys.range_end else base
         before_last_put = max(last_put - 1, oldest)
         for start in sorted({before_last_put, oldest}, reverse=True):
-            last_change = await self._find_last_change(current, start=start, base=base)
+            last_change = await self._find_last_change(current, start=start, end=end, base=base)
             if last_change:
                 return last_change - 1
+            end = min(end, start + 1)  # the later revisions have been searched; the last put ends the next replay
 
         if oldest == 1:
             return base
         message = f"no change of {self._name} can be undone: the history up to revision {oldest} has been compacted"
         raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=oldest)
 
-    async def _find_last_change(self, current: dict[bytes, KeyValue], *, start: int, base: int) -> int:
-        """Return the newest revision in (start, base] that a rollback can undo, or 0 if there is none.
+    async def _find_last_change(self, current: dict[bytes, KeyValue], *, start: int, end: int, base: int) -> int:
+        """Return the newest revision in (start, end] that a rollback can undo, or 0 if there is none.
 
         Args:
             current: The keys at `base`.
@@ -457,8 +494,8 @@ class History(Generic[V]):
 
         last_change = 0
         next_revision = start + 1
-        while next_revision <= base:
-            events, next_revision = await self._replay(next_revision, base)
+        while next_revision <= end:
+            events, next_revision = await self._replay(next_revision, end)
             for event in events:
                 if event.key in to_restore:
                     last_change = event.revision

@@ -1,5 +1,8 @@
 """The `kv-client` commands that show and undo past changes: history, diff and rollback."""
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -31,6 +34,25 @@ _FOLDER_OPTION: Final = click.option(
 )
 
 
+class _NoticePrinter(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        print_error(record.getMessage())
+
+
+@contextmanager
+def _showing_long_replays() -> Iterator[None]:
+    """Print on stderr what the client logs while a node searches a long history."""
+    logger = logging.getLogger("kvclient.api.history")
+    printer = _NoticePrinter()
+    logger.setLevel(logging.INFO)
+    logger.addHandler(printer)
+    try:
+        yield
+    finally:
+        logger.removeHandler(printer)
+        logger.setLevel(logging.NOTSET)
+
+
 def _select(key: bytes, *, prefix: bool) -> bytes:
     """Validate the KEY argument, and return the key or prefix that it selects. A prefix means a folder."""
     check_key(key, prefix=prefix)
@@ -52,6 +74,7 @@ def _parse_revisions(_ctx: click.Context, _param: click.Parameter, lists: tuple[
 @_FOLDER_OPTION
 @click.option("--since", type=parse_moment, metavar="MOMENT", help="Show only the changes after this moment.")
 @click.pass_obj
+@_showing_long_replays()
 def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | None) -> None:
     """Print the retained changes of KEY, oldest first.
 
@@ -163,6 +186,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 @plans.IN_STEPS_OPTION
 @ALL_OPTION
 @click.pass_obj
+@_showing_long_replays()
 def rollback(
     settings: Settings,
     key: bytes,

@@ -172,7 +172,7 @@ def describe_largest_prefixes(client: Client) -> str:
     try:
         largest = client.maintenance.usage()[:3]
     except KvError as error:
-        return f"to see which keys take the space, run kv-client usage as root, with a long --timeout ({error})"
+        return f"to see which keys take the space, run kv-client usage as root ({error})"
     lines = ["the largest prefixes, which kv-client usage PREFIX breaks down:"]
     for usage in largest:
         prefix = to_printable(usage.prefix)

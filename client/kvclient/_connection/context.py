@@ -133,6 +133,7 @@ class ClientContext:
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.is_transient = False
 
+        self.has_default_timeout = timeout_s is None
         self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         # Leave time to try every endpoint, and one of them again.
         per_attempt_s = self.timeout_s / (len(self.endpoints) + 1)

@@ -18,7 +18,7 @@ from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.methods import PATHS
 
-from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_
+from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_, status
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
@@ -32,6 +32,8 @@ from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
 
 _CATCH_UP_POLL_S: Final = 0.02
+# The default limit for a call that reads a node's whole history. The connection's probes notice a dead node sooner.
+_SCAN_TIMEOUT_S: Final = 1800.0
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
 Progress: TypeAlias = Callable[[int, int], None]  # called with the bytes received and the bytes remaining
@@ -181,6 +183,7 @@ class AsyncMaintenance:
         """Hash the key history on every endpoint.
 
         Hashes that differ at the same compact revision indicate corruption.
+        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
 
         Args:
             revision: The last revision to include, or a time; 0 for the latest.
@@ -191,15 +194,16 @@ class AsyncMaintenance:
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
         last_revision = await to_revision(self._connections, revision, timeout_s)
-        if not last_revision:  # any read returns the current revision
-            cheap_read = range_(single_key(b"\0"), count_only=True)
-            last_revision = (await self._connections.run_unary(cheap_read, timeout_s)).revision
+        if not last_revision:
+            last_revision = await self._current_revision(timeout_s)
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
                 call = _hash_kv_call(endpoint, last_revision)
-                left_s = remaining_s(deadline, monotonic())
-                result = await self._connections.call_endpoint(call, endpoint, left_s)
+                if self._is_timeout_unset(timeout):
+                    result = await self._scan(call, endpoint)
+                else:
+                    result = await self._connections.call_endpoint(call, endpoint, remaining_s(deadline, monotonic()))
                 if not isinstance(result, Failure):
                     return result
                 error = to_error(result)
@@ -235,7 +239,8 @@ class AsyncMaintenance:
     async def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
         """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment. This needs the root role.
 
-        The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
+        The node reads its whole history, which takes about a second per 300,000 changes. etcd lacks this call.
+        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
 
         Returns:
             At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.
@@ -250,7 +255,14 @@ class AsyncMaintenance:
         method = PATHS["History/Usage"]
         request = UsageRequest(prefix=to_bytes(prefix))
         call = Call(method, request, UsageResponse, parse, is_read=True)
-        return await self._connections.run_unary(call, timeout)
+        if not self._is_timeout_unset(timeout):
+            return await self._connections.run_unary(call, timeout)
+
+        await self._current_revision(None)  # finds an endpoint that serves, at which the next request starts
+        result = await self._scan(call, self._connections.context.new_failover().endpoint)
+        if isinstance(result, Failure):
+            raise to_error(result)
+        return result
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.
@@ -337,6 +349,20 @@ class AsyncMaintenance:
             if other_page.values and other_page.header.cluster_id == page.header.cluster_id:
                 return other_page
         return page
+
+    async def _current_revision(self, timeout_s: float | None) -> int:
+        cheap_read = range_(single_key(b"\0"), count_only=True)  # any read returns the current revision
+        return (await self._connections.run_unary(cheap_read, timeout_s)).revision
+
+    def _is_timeout_unset(self, timeout: Duration | None) -> bool:
+        return timeout is None and self._connections.context.has_default_timeout
+
+    async def _scan(self, call: Call[T], endpoint: str) -> T | Failure:
+        """Send a call that reads a node's whole history. Only the usual timeout is spent on reaching the node."""
+        answer = await self._connections.call_endpoint(status(endpoint), endpoint, self._connections.context.timeout_s)
+        if isinstance(answer, Failure):
+            return answer
+        return await self._connections.call_endpoint(call, endpoint, _SCAN_TIMEOUT_S)
 
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         """Send `call` to one endpoint. Raise its error, which is `UnknownOutcome` if a write may have been applied."""

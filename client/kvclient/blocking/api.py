@@ -391,6 +391,7 @@ class Maintenance(Blocking[AsyncMaintenance]):
         """Hash the key history on every endpoint.
 
         Hashes that differ at the same compact revision indicate corruption.
+        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
 
         Args:
             revision: The last revision to include, or a time; 0 for the latest.
@@ -413,7 +414,8 @@ class Maintenance(Blocking[AsyncMaintenance]):
     def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
         """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment. This needs the root role.
 
-        The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
+        The node reads its whole history, which takes about a second per 300,000 changes. etcd lacks this call.
+        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
 
         Returns:
             At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.

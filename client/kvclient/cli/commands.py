@@ -148,8 +148,14 @@ def main(
       kv-client --cacert ca.crt --user web get greeting
       KV_ENDPOINTS=10.0.0.1:2379 kv-client get --prefix user/ -o json
     """
-    is_default = ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT
-    ctx.obj = Settings(",".join(endpoints), timeout, output, credentials, has_default_endpoints=is_default)
+    ctx.obj = Settings(
+        ",".join(endpoints),
+        timeout,
+        output,
+        credentials,
+        has_default_endpoints=ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT,
+        has_default_timeout=ctx.get_parameter_source("timeout") is ParameterSource.DEFAULT,
+    )
 
 
 @main.command()

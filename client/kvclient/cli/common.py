@@ -73,6 +73,7 @@ class Settings:
     output: str | None
     credentials: CredentialOptions
     has_default_endpoints: bool  # neither --endpoints nor KV_ENDPOINTS was given
+    has_default_timeout: bool  # neither --timeout nor KV_TIMEOUT was given
 
     def connect(self, *, spreads: bool = False) -> Client:
         """Create a client that is closed when the command ends.
@@ -81,7 +82,8 @@ class Settings:
         machines, such as `watch`. Other commands keep the given order and so reach the same node, where each command
         deletes the session of the previous command.
         """
-        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, shuffle_endpoints=spreads)
+        timeout_s = None if self.has_default_timeout else self.timeout_s
+        client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
         client._inner._context.is_transient = True  # noqa: SLF001
         denials.note_command()
         return click.get_current_context().with_resource(client)

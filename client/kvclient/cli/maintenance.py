@@ -20,9 +20,17 @@ from kvclient.cli.common import (
     run_writes,
 )
 from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.errors import DeadlineExceeded, KvError
 
 # A compaction can make the hashes incomparable, and a busy store at its quota compacts several times a second.
 _HASH_ATTEMPTS: Final = 5
+
+
+def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
+    """Return the text to append to the error of a scan, which is empty unless the user's timeout ended it."""
+    if isinstance(error, DeadlineExceeded) and not settings.has_default_timeout:
+        return f"; a large database needs more than {settings.timeout_s:g} s, so leave out --timeout and KV_TIMEOUT"
+    return ""
 
 
 @click.command()
@@ -51,8 +59,10 @@ def usage(settings: Settings, folder: bytes, *, prefix: bytes | None, limit: int
     """Show which keys take the space, largest first.
 
     Keys under PREFIX are grouped by what follows it, up to the next slash. Deleting keys turns their live bytes into
-    history, and compaction frees the history. Needs the root role, and for a large database a longer --timeout.
+    history, and compaction frees the history. Needs the root role.
     A key that is rewritten during the scan may be missing from the live keys.
+
+    The scan of a large database may take up to half an hour, unless --timeout or KV_TIMEOUT sets a limit.
 
     \b
     Examples:
@@ -60,7 +70,10 @@ def usage(settings: Settings, folder: bytes, *, prefix: bytes | None, limit: int
       kv-client -o json usage /registry/
     """
     prefix = choose_folder(folder, prefix)
-    largest_first = settings.connect().maintenance.usage(prefix)
+    try:
+        largest_first = settings.connect().maintenance.usage(prefix)
+    except DeadlineExceeded as error:
+        fail(ExitCode.FAILED, settings.explain(error) + _advise_on_timeout(settings, error))
     render.print_usage(largest_first[:limit], settings.output)
 
 
@@ -112,6 +125,8 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
     Only hashes with the same compact revision can be compared, so it asks again if a compaction intervenes. Exits with
     1 if the hashes differ, or with 3 if an endpoint fails or cannot be compared.
 
+    The scan of a large database may take up to half an hour, unless --timeout or KV_TIMEOUT sets a limit.
+
     \b
     Example:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 hashkv
@@ -127,7 +142,7 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
             break
 
     render.print_hashes(hashes, settings.output)
-    fail_on_errors(item.error for item in hashes)
+    fail_on_errors(f"{item.error}{_advise_on_timeout(settings, item.error)}" for item in hashes if item.error)
     if is_corrupt:
         fail(ExitCode.NEGATIVE_RESULT, "the hashes differ: at least one node has corrupt data")
     if not is_comparable:

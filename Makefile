@@ -26,18 +26,8 @@ PYODIDE := .tools/pyodide/pyodide-$(PYODIDE_VERSION).tgz
 
 # The hash seed fixes the order of sets, so that a run can be repeated.
 PYTEST = PYTHONHASHSEED=0 $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-# Prefer an older wheel to a newer source release, which might need a compiler. Most installed modules are never
-# imported, so leave compiling them to their first use.
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --prefer-binary --no-compile
-# uv is several times faster than pip, but does not read pip's settings. Use it only if those name no other main index.
-UV_INSTALL := ! $(BIN)/python -m pip config list | grep -qE '\.(index-url|no-index)=' && \
-  { [ -x $(BIN)/uv ] || $(PIP_INSTALL) --constraint requirements.lock uv; } && \
-  $(BIN)/uv pip install --quiet --python $(BIN)/python
-# Installs the requirement $(1), such as .[dev], at the locked versions. Another platform or package index may lack one
-# of them, so outside CI it falls back to the ranges in pyproject.toml.
-install = { $(UV_INSTALL) --constraint requirements.lock -e '$(1)'; } 2>/dev/null || \
-  $(PIP_INSTALL) --constraint requirements.lock -e '$(1)' || { [ -z "$$CI" ] && \
-  echo "cannot install the versions in requirements.lock; trying others" >&2 && $(PIP_INSTALL) -e '$(1)'; }
+# Installs a requirement, such as '.[dev]', at the locked versions.
+INSTALL := $(SHELL) .ci/install-packages $(VENV)
 GENERATE_PROTOS := $(BIN)/uv run --quiet --no-project --isolated --python '>=3.11,<3.14' \
   --with $(shell grep -o 'grpcio-tools==[0-9.]*' pyproject.toml) protos/generate.py
 
@@ -63,12 +53,12 @@ $(RUNTIME_STAMP): pyproject.toml requirements.lock Makefile
 	  "$$python" -m venv --clear $(VENV) || { \
 	    echo "make setup: $$python cannot create environments; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }; \
 	fi
-	@$(call install,.)
+	@$(INSTALL) .
 	@$(BIN)/python -c 'import kvclient.cli.commands, kvstore.cli.server' # caches the bytecode that the commands need
 	@touch $@
 
 $(STAMP): $(RUNTIME_STAMP)
-	@$(call install,.[dev])
+	@$(INSTALL) '.[dev]'
 	@$(BIN)/pytest --collect-only --quiet >/dev/null || true # caches the bytecode that each test process would compile
 	@if git rev-parse --git-dir >/dev/null 2>&1 && [ -z "$$CI" ]; then \
 	  $(BIN)/pre-commit install >/dev/null || echo "make setup: the pre-commit hook could not be installed; run make fmt before committing" >&2; \
@@ -77,7 +67,7 @@ $(STAMP): $(RUNTIME_STAMP)
 
 .PHONY: setup-fuzz
 setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms without a wheel
-	@$(call install,.[fuzz])
+	@$(INSTALL) '.[fuzz]'
 
 .PHONY: setup-docs
 setup-docs: $(VENV)/.docs-set-up $(PYODIDE) ## Install MkDocs and Pyodide, for `make docs` and the tests of the site; needs npm
@@ -150,7 +140,7 @@ docs: setup-docs ## Build the documentation into build/site; warnings are errors
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/mkdocs build --strict --config-file docs/config/mkdocs.yml
 
 $(VENV)/.docs-set-up: $(STAMP)
-	@$(call install,.[docs])
+	@$(INSTALL) '.[docs]'
 	@touch $@
 
 $(PYODIDE):

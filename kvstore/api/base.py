@@ -310,6 +310,7 @@ class Service:
         Raises:
             ApiError: If access is denied, or catching up fails.
         """
+        denial = ""
         for is_last_attempt in (False, True):
             try:
                 steps = check()
@@ -320,6 +321,10 @@ class Service:
                 if is_last_attempt:
                     raise
                 denial = error.message
+            except asyncio.CancelledError:
+                if denial:  # the first check has failed
+                    context.audit_denial(denial)
+                raise
             try:
                 await self._catch_up(context)
             except BaseException:

@@ -66,6 +66,9 @@ _Routine = Callable[[Sequence[Request[_MessageT]], Context], Awaitable[None]]
 Replicate = Callable[[Sequence[MeasuredWrite[RequestT]], Context], Awaitable[None]]
 """The last steps for writes: waits for `Pipeline.enter_window`, proposes the writes, and arranges for their answers."""
 
+_Denials = dict[ValidWrite[RequestT], type[AccessDenied] | None]
+"""For each write, the error with which the local state denies it, or None."""
+
 
 class Pipeline(Service):
     """Base class of the services that read keys or write to the log for a client."""
@@ -220,21 +223,22 @@ class Pipeline(Service):
         """Answer the writes that are denied, and return the others."""
         if not self._backend.store.auth.is_enabled:
             return writes
-        denials = await self._find_denials(writes, context)
-        if not any(denials.values()):
-            return deque(denials)
-
+        denials: _Denials[RequestT] = {}
+        confirmed: _Denials[RequestT] = {}
         try:
+            await self._find_denials(writes, context, denials)
+            if not any(denials.values()):
+                return deque(denials)
             await self._catch_up(context)  # the permission may be new
+            await self._find_denials(deque(denials), context, confirmed)
         except BaseException:
-            for write, denial in denials.items():
+            for write, denial in (denials | confirmed).items():
                 if denial:
                     write.request.audit(denial().message)  # otherwise a client could avoid the record by hanging up
             raise
 
-        denials = await self._find_denials(deque(denials), context)
         permitted: deque[ValidWrite[RequestT]] = deque()
-        for write, denial in denials.items():
+        for write, denial in confirmed.items():
             if denial is None:
                 permitted.append(write)
             elif write.request.may_be_retry:  # its first attempt may have been permitted, which only the log can tell
@@ -245,23 +249,22 @@ class Pipeline(Service):
         return permitted
 
     async def _find_denials(
-        self, writes: deque[ValidWrite[RequestT]], context: Context
-    ) -> dict[ValidWrite[RequestT], type[AccessDenied] | None]:
-        """Map each write, in order, to the error with which the local state denies it, or to None.
+        self, writes: deque[ValidWrite[RequestT]], context: Context, denials: _Denials[RequestT]
+    ) -> None:
+        """Check each write in order, and enter it in `denials`, which the caller still has after a cancellation.
 
         `auth.permits` is a quick check. A write that does not pass it gets the full check, which may be slow. Before
         the full check, a put batch is split into its puts. A write that would hold up others moves to its own task
-        instead, and is left out of the result.
+        instead, and is left out.
         """
         store = self._backend.store
-        denials: dict[ValidWrite[RequestT], type[AccessDenied] | None] = {}
         while writes:
             write = writes.popleft()
             if store.auth.permits(context.principal, write.command):
                 denials[write] = None
             elif type(write.command) is PutBatch:
                 puts = deque(ValidWrite(put, put.message, read_keys=()) for put in write.request.split())
-                denials |= await self._find_denials(puts, context)
+                await self._find_denials(puts, context, denials)
             elif write.request.holds_up_others:
                 self._write_alone(write)
             else:
@@ -272,7 +275,6 @@ class Pipeline(Service):
                     denials[write] = type(error)
             if context.account.is_slice_over():
                 await asyncio.sleep(0)
-        return denials
 
     # Measure
 

@@ -5,6 +5,7 @@ read, and it is audited.
 """
 
 import asyncio
+import itertools
 import socket
 import struct
 import sys
@@ -17,13 +18,15 @@ from types import FrameType
 
 import pytest
 import uvloop
-from kvproto.etcd.rpc_pb2 import CompactionRequest, LeaseGrantRequest
+from kvproto.etcd.lock_pb2 import LockRequest
+from kvproto.etcd.rpc_pb2 import CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest
 
 import kvstore.state
 from benchmarks.isolation import inputs
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.frontend.admission import identify_caller
 from kvstore.callers import Account, Scheduler
+from kvstore.state.auth import AccessDenied
 from tests.api.auth.denied_calls import DENIED_CASES, KEYS, REWRITE_ALL, STRANGERS, RawClient, is_denial, write_as_node
 from tests.api.auth.helpers import secured_node
 from tests.callers.every_call import CASES, Case
@@ -191,6 +194,46 @@ async def test_denied_call_is_audited_although_its_client_hangs_up(monkeypatch):
                     assert events == ["denied"] * denials, (user, case.name)
 
 
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("Put", put(b"key")),
+        ("Txn", txn(success=[put(b"key")])),
+        ("LeaseRevoke", LeaseRevokeRequest(ID=1)),
+        ("Lock", LockRequest(name=b"key", lease=1)),
+    ],
+    ids=["put", "txn", "revoke", "lock"],
+)
+async def test_failed_check_is_audited_wherever_the_call_is_then_cancelled(monkeypatch, name, message):
+    events, denials = [], []
+    monkeypatch.setattr(AuditLog, "record", lambda _log, event, *_, **__: events.append(event))
+    async with secured_node() as node:
+        await write_as_node(node, entry(LeaseGrantRequest(ID=1, TTL=60)), entry(put(b"key", lease=1)))
+        authorize = node.store.authorize_in_steps
+
+        def authorize_and_note_denial(*arguments):
+            try:
+                yield from authorize(*arguments)
+            except AccessDenied as error:
+                denials.append(error)
+                raise
+
+        monkeypatch.setattr(node.store, "authorize_in_steps", authorize_and_note_denial)
+        monkeypatch.setattr(Account, "is_slice_over", lambda _: True)  # the call pauses wherever it can
+        for passes in itertools.count():
+            events.clear()
+            denials.clear()
+            call = asyncio.create_task(node.methods[name].handler(message, node.context("nobody")))
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            was_running = call.cancel()
+            await asyncio.gather(call, return_exceptions=True)
+            assert events == (["denied"] if denials else []), f"cancelled after {passes} passes of the loop"
+            if not was_running:
+                break
+        assert denials
+
+
 @pytest.mark.slow
 async def test_call_that_arrives_with_its_reset_is_not_checked_run_or_answered(monkeypatch):
     events = []
@@ -220,6 +263,8 @@ async def test_call_that_arrives_with_its_reset_is_not_checked_run_or_answered(m
 def test_call_on_a_connection_that_was_reset_in_the_backlog_is_audited_with_its_address(monkeypatch, new_loop):
     audited = []
     monkeypatch.setattr(AuditLog, "record", lambda *_, address, **__: audited.append(address))
+    # No slice ends. Otherwise the node may notice the reset first, and drop the call before it is checked.
+    monkeypatch.setattr("kvstore.api.frontend.listener.Scheduler", partial(Scheduler, clock=float))
 
     async def run() -> None:
         async with secured_node() as node:

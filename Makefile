@@ -109,12 +109,18 @@ types: setup ## Type-check with mypy
 	$(BIN)/mypy
 	$(BIN)/mypy examples protos/generate.py client/copy_signatures.py
 
+.PHONY: require-linux
+require-linux:
+ifneq ($(shell uname -s),Linux)
+	$(error the tests need Linux for their virtual clock; run them in a container or a virtual machine)
+endif
+
 .PHONY: test
-test: setup ## Test every package, including real three-node clusters (about a minute; needs no other tools)
+test: require-linux setup ## Test every package, including real three-node clusters (about a minute; needs no other tools)
 	$(PYTEST) -m "not slow and not release" $(ARGS)
 
 .PHONY: test-ci
-test-ci: setup ## Run the tests of .ci/run; some need root, or `make tools setup-fuzz setup-docs`
+test-ci: require-linux setup ## Run the tests of .ci/run; some need root, or `make tools setup-fuzz setup-docs`
 	$(PYTEST) -m "not release" $(ARGS)
 
 .PHONY: test-versions

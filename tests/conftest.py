@@ -1,4 +1,4 @@
-"""Suite-wide configuration: external tools, test order, async tests and seeds."""
+"""Suite-wide configuration: the environment, external tools, test order, async tests and seeds."""
 
 import asyncio
 import gc
@@ -10,7 +10,7 @@ import shutil
 import signal
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,20 +19,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from tests.environment import standard_environment
 from tests.seeds import SEED, SEED_VARIABLE
 from tests.virtual import clock
 
 if TYPE_CHECKING:  # importing the server would slow down every run of a single test of the core
     from tests.virtual.cluster import VirtualCluster
-
-# Prefer the programs that `make tools` installed to those of the system, which may be too old.
-os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
-# sqlite-utils imports NumPy if it is installed, whose idle threads would spin at the start of every process.
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-
-# `make cover` measures the processes that run tests, and not the nodes that they start.
-if "PYTEST_XDIST_WORKER" in os.environ:
-    os.environ.pop("COVERAGE_PROCESS_START", None)
 
 # The examples of a test depend only on its code and on TEST_SEED, not on earlier runs or on the machine's speed.
 settings.register_profile(
@@ -95,6 +87,15 @@ def pytest_configure(config: pytest.Config) -> None:
         number = getattr(signal, name, None)  # Windows has neither
         if number is not None and signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda _number, _frame: None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_sessionstart(session: pytest.Session) -> Iterator[None]:
+    """Replace the environment before the tests are imported, but after the workers have started with the user's."""
+    yield
+    cleanup = ExitStack()
+    cleanup.enter_context(standard_environment())
+    session.config.add_cleanup(cleanup.close)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

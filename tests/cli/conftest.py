@@ -36,8 +36,6 @@ def config_or_exit_status(
         return exit_info.value.code or (configs.pop() if configs else 0)
 
     monkeypatch.setattr(os, "environ", dict(os.environ))  # a copy, because `kvstore-etcd` sets environment variables
-    for name in [name for name in os.environ if name.startswith(("KV_", "ETCD_"))]:
-        monkeypatch.delenv(name)
     for module in (etcd, server):
         monkeypatch.setattr(module, "serve", serve)
     monkeypatch.chdir(tmp_path)

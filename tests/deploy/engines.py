@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
+from tests.environment import USER_ENVIRONMENT
 from tests.waiting import WAIT_S
 
 BASE = ROOT / ".tools/base.tar"
@@ -59,10 +60,11 @@ def build_image(directory: Path) -> Path:
     buildah commit --quiet "$base" docker-archive:pause.tar:docker.io/library/pause:latest
     """
     get_index = [sys.executable, "-m", "pip", "config", "get", "global.index-url"]
-    index = subprocess.run(get_index, capture_output=True, text=True, check=False).stdout
+    index = subprocess.run(get_index, env=USER_ENVIRONMENT, capture_output=True, text=True, check=False).stdout
     settings = "[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n" + (index and f"index-url = {index}")
     (directory / "pip.conf").write_text(settings)
-    subprocess.run(["unshare", "--mount", "sh", "-ec", script, "sh", BASE, ROOT], cwd=directory, check=True)
+    build = ["unshare", "--mount", "sh", "-ec", script, "sh", BASE, ROOT]
+    subprocess.run(build, cwd=directory, env=USER_ENVIRONMENT, check=True)
     return directory / "image.tar"
 
 

@@ -50,10 +50,7 @@ class Shell:
         self._env = environment_without_kv_settings()
         self._env["PATH"] = f"{Path(sys.executable).parent}:{self._env['PATH']}"
         self._env |= {"KV_ENDPOINTS": f"127.0.0.1:{self._base_port}", "KV_TIMEOUT": str(WAIT_S)}
-        # Keep git away from the developer's settings and, if a hook runs the tests, from their repository.
-        self._env = {name: value for name, value in self._env.items() if not name.startswith("GIT_")}
-        self._env |= {"GIT_CONFIG_GLOBAL": "/dev/null", "EMAIL": "ada@example.com"}
-        self._env |= {"GIT_AUTHOR_NAME": "Ada", "GIT_COMMITTER_NAME": "Ada"}
+        self._env |= {"GIT_AUTHOR_NAME": "Ada", "GIT_COMMITTER_NAME": "Ada", "EMAIL": "ada@example.com"}
 
     def run_page(self, page: Page) -> None:
         """Run the blocks in order. The Python blocks form one program, which runs in place of the last one."""

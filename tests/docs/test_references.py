@@ -80,7 +80,9 @@ def test_commands_parse(page, tmp_path, monkeypatch):
             case ["make", *arguments]:
                 assert {word for word in arguments if "=" not in word} <= MAKE_TARGETS
             case [name, *arguments] if name in PROGRAMS:
-                parse_arguments(PROGRAMS[name], name, arguments)
+                # click examines paths, and one such as /var/lib/etcd may exist on this machine.
+                relocated = [re.sub(r"^(--[\w-]+=)?/", r"\1./", argument) for argument in arguments]
+                parse_arguments(PROGRAMS[name], name, relocated)
 
 
 def test_flags_and_environment_variables_exist():

@@ -16,6 +16,7 @@ import pytest
 from kvclient import types
 
 from tests.docs.pages import PAGES, ROOT
+from tests.environment import USER_ENVIRONMENT
 
 pytestmark = pytest.mark.needs("node")
 
@@ -29,7 +30,7 @@ def python(tmp_path_factory) -> Path:
     """Return an interpreter that has the wheel installed, and finds the dependencies but not the source tree."""
     directory = tmp_path_factory.mktemp("wheel")
     interpreter = directory / "venv/bin/python"
-    subprocess.run([*UV, "build", "--out-dir", directory, ROOT], check=True)
+    subprocess.run([*UV, "build", "--out-dir", directory, ROOT], env=USER_ENVIRONMENT, check=True)
     subprocess.run([*UV, "venv", "--python", sys.executable, directory / "venv"], check=True)
     subprocess.run([*UV, "pip", "install", "--python", interpreter, "--no-deps", *directory.glob("*.whl")], check=True)
     (site_packages,) = directory.glob("venv/lib/*/site-packages")

@@ -78,7 +78,7 @@ def _measure_leases(harness: Harness) -> Json:
 
 
 async def _run_leases(cluster: Cluster, node_id: int, *, count: int) -> Json:
-    async with grpc.aio.insecure_channel(cluster.endpoint(node_id)) as channel:
+    async with grpc.aio.insecure_channel(cluster.endpoint(node_id), [("grpc.enable_http_proxy", 0)]) as channel:
         client, start = _LeaseClient(channel, count), time.monotonic()
         await client.grant_all()
         granted_at, cpu_start = time.monotonic(), cluster.cpu_seconds()[str(node_id)]

@@ -19,5 +19,9 @@ docs/internals/architecture.md says what the real server adds to this.
 ADDRESSES = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 """Where nodes 1, 2 and 3 listen by default."""
 
-# By default, gRPC waits up to two minutes before it dials a node again that was down.
-CHANNEL_OPTIONS = (("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 100))
+CHANNEL_OPTIONS = (
+    ("grpc.enable_http_proxy", 0),  # gRPC would use $http_proxy even for 127.0.0.1
+    # By default, gRPC waits up to two minutes before it dials a node again that was down.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 100),
+)

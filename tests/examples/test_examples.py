@@ -4,6 +4,7 @@ In `fibonacci`, workers race to write each term of the Fibonacci sequence. In `l
 election appends entries to a journal, which consists of the keys with the prefix `JOURNAL`.
 """
 
+import os
 import subprocess
 import sys
 import threading
@@ -17,6 +18,7 @@ from kvclient.types import KeyValue
 
 from examples import demo, fibonacci, leader_election
 from examples.leader_election import ELECTION, JOURNAL, append_entry, verify_journal
+from tests.environment import DEAD_PROXY
 from tests.http_client import fetch_status_and_body
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import block_until
@@ -24,7 +26,8 @@ from tests.waiting import block_until
 
 def run_example(example: ModuleType, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-W", "error", example.__file__, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+    environment = os.environ | DEAD_PROXY
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=240, check=False)
 
 
 def make_kv(key: str, value: str, revision: int) -> KeyValue:

@@ -18,6 +18,7 @@ from examples.minimal_store.server import PUT_BYTES_MAX
 from examples.minimal_store.store_pb2 import GetRequest
 from examples.minimal_store.store_pb2_grpc import StoreStub
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from tests.environment import DEAD_PROXY
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = pytest.mark.e2e
@@ -40,7 +41,7 @@ class Cluster:
     def start(self, *ids: int) -> None:
         for node_id in ids:
             command = self.command("server", str(node_id), f"--data={self._directory}")
-            self.processes[node_id] = subprocess.Popen(command, cwd=SOURCE.parents[1])
+            self.processes[node_id] = subprocess.Popen(command, cwd=SOURCE.parents[1], env=os.environ | DEAD_PROXY)
 
     def kill(self, *ids: int) -> None:
         for node_id in ids:
@@ -99,7 +100,8 @@ def test_puts_survive_the_leaders_death_and_a_restart_of_all(cluster: Cluster, c
     cluster.start(new_leader)
     cluster.kill(old_leader)
     subprocess.run(cluster.command("client", "key1", "third"), cwd=SOURCE.parents[1], check=True)
-    assert subprocess.check_output(cluster.command("client", "key1"), cwd=SOURCE.parents[1]) == b"third\n"
+    get = cluster.command("client", "key1")
+    assert subprocess.check_output(get, cwd=SOURCE.parents[1], env=os.environ | DEAD_PROXY) == b"third\n"
 
 
 def test_nodes_print_who_leads(capfd: pytest.CaptureFixture[str], request: pytest.FixtureRequest) -> None:

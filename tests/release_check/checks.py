@@ -27,7 +27,7 @@ class Check:
 
     Attributes:
         tools: The make targets that install what it needs.
-        is_alone: Whether it needs an idle machine, because it tests real timeouts.
+        is_alone: Whether it needs an idle machine, because it tests real timeouts or loads every core itself.
         tests_per_job: Splits a file whose tests take too long for one core.
     """
 
@@ -45,6 +45,7 @@ CHECKS = (
     Check("floods", "One caller floods the leader, and nobody else is harmed", is_alone=True),
     Check("long-operations", "Deleting 200,000 keys costs no leader and no lock", ("tools",), is_alone=True),
     Check("fleet", "Thousands of services keep their leases through kills and restarts", is_alone=True),
+    Check("elsewhere", "The README's two commands on a busy, minimal Debian", ("tools-containers",), is_alone=True),
     Check("mutants", "Every deliberate bug is caught", tests_per_job=20),
     Check("soak", "Kills, partitions and replacements for a ninth of the budget; nothing may grow", ("tools",)),
     Check("deployments", "The chart, the image, Compose and systemd", _ALL_TOOLS),
@@ -110,6 +111,7 @@ def _commands(budget_s: float) -> Iterator[Job]:
     def search(check: str, name: str, program: str, arguments: str) -> Job:
         return Job(check, name, (program, *arguments.split(), "--jobs", "1"), is_search=True)
 
+    yield Job("elsewhere", "debian", (".ci/test-elsewhere",), is_alone=True)
     yield Job("wheels", "versions", ("make", "test-versions", "ARGS=oldest newest"))
     # These two scopes never finish, and have no seed: more time takes them deeper.
     seconds = f"--seconds={max(10, budget_s / 100):.0f}"

@@ -18,7 +18,7 @@ DEAD_PROXY = dict.fromkeys(("http_proxy", "https_proxy", "grpc_proxy", "all_prox
 
 # What Python needs in order to start, and the settings of the test run itself. A list of harmful variables could never
 # be complete, since every library reads some of its own.
-_KEPT = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONHASHSEED", "TMPDIR", SEED_VARIABLE)
+_KEPT = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONHASHSEED", "TMPDIR", "CI", SEED_VARIABLE)
 _KEPT_PREFIX = "PYTEST_XDIST_"
 
 _TOOLS = Path(__file__).parents[1] / ".tools/bin"

@@ -17,6 +17,12 @@ PEERS = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"
 build = ServerConfig.build
 
 
+@pytest.fixture(autouse=True)
+def empty_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep `build` from finding the `kv-data` of a cluster that the user has started in the repository."""
+    monkeypatch.chdir(tmp_path)
+
+
 def test_default_is_single_node() -> None:
     config = build()
 

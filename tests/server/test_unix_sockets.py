@@ -26,7 +26,8 @@ def cluster_on(path: Path, **options) -> InProcessCluster:
     return InProcessCluster(nodes=1, embedded_socket=f"unix://{path}", **options)
 
 
-def test_single_node_on_sockets_opens_no_peer_port():
+def test_single_node_on_sockets_opens_no_peer_port(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # the repository may hold the user's own kv-data
     config = ServerConfig.build(listen_client="unix:///a,unix://b")
     assert (list(map(str, config.client_listeners)), config.peer_listeners) == (["unix:///a", "unix://b"], ())
     assert config.advertise_client == "unix:///a"

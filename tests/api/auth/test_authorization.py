@@ -125,6 +125,8 @@ async def test_session_reads_are_checked():
     async with secured_node() as node:
         stream, _ = await open_session(node, "alice")
         batch = await exchange(stream, ClientBatch(gets={"read_ids": [1, 2, 3], "keys": [b"a/1", b"b/1", b"r/1"]}))
+        while len(batch.get_results.read_ids) + len(batch.reads) < 3:  # a busy node answers in several batches
+            batch.MergeFrom(await stream.read())
         assert (batch.get_results.read_ids, batch.reads[0].error.message) == ([1, 3], DENIED)
         for read in ({"range": get(b"a/", b"c", serializable=True)}, {"txn": txn(success=[get(b"w/1")])}):
             assert (await exchange(stream, ClientBatch(reads=[read]))).reads[0].error.message == DENIED

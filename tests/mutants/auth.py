@@ -85,7 +85,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not audit a denial if the client hangs up",
-        Edit(Service._authorize_or_catch_up_and_retry, "except BaseException:", "except ApiError:"),
+        Edit(Service._authorize_or_catch_up_and_retry, "except BaseException:", "except Exception:"),
         test=f"{_NON_INTERFERENCE}::test_denied_call_is_audited_although_its_client_hangs_up",
     ),
     Mutant(

@@ -108,6 +108,8 @@ def export(
     paths = list(arguments)
     if prefix is None:
         prefix = os.fsencode(paths.pop(0)) if paths else b""
+    elif prefix.endswith((b".yaml", b".yml", b".json", b".jsonl")):  # in `get`, --prefix may also follow the name
+        raise click.UsageError(f"--prefix must be followed by the folder; if that is {preview(prefix)}, end it with /")
     *base_paths, file = paths or ["-"]
     if not all(paths):
         raise click.UsageError("FILE is empty; for standard output, leave it out")
@@ -126,6 +128,10 @@ def export(
     has_json_lines = file_format == "jsonl" or len(bases) < len(layers)
     if layers and has_json_lines:
         raise click.UsageError("an export with several files cannot use JSON Lines; use YAML or JSON")
+
+    is_written_anew = file_format == "jsonl" or not files.has_contents(file)
+    if is_written_anew and files.is_world_readable(file):
+        print_error(f"warning: {file} stays readable by all users; if the keys hold secrets, restrict it with chmod")
 
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (

@@ -41,6 +41,12 @@ def has_contents(path: str) -> bool:
     return not _is_stream(path) and os.path.exists(path) and os.path.getsize(path) > 0
 
 
+def is_world_readable(path: str) -> bool:
+    """Return whether `path` is a regular file whose mode lets all users read it."""
+    is_file = not _is_stream(path) and os.path.exists(path)
+    return os.name == "posix" and is_file and bool(Path(path).stat().st_mode & stat.S_IROTH)
+
+
 def _is_stream(path: str) -> bool:
     """Return whether `path` is standard output, a descriptor, a pipe or anything else but a regular file."""
     if path in _STANDARD_OUTPUT or path.startswith("/dev/fd/"):
@@ -89,6 +95,9 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
             _move(temporary, path)
         else:
             _refuse_planted_file(path)
+            if not os.access(path, os.W_OK):
+                reason = "you can neither write to it nor replace it with the same owner and group; use chown or chmod"
+                raise PermissionError(errno.EACCES, reason)
             _overwrite(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)

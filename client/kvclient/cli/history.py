@@ -208,7 +208,7 @@ def rollback(
     --to undoes every change after a moment. --change undoes only those that it names, and is refused if one of their
     keys has another value by now.
 
-    Exits with 1 if you decline, if KEY has no change to undo, or if it exists neither now nor at the moment of --to.
+    Exits with 1 if you decline, if KEY has no change to undo, or if it has not existed since the moment of --to.
     Exits with 3 if the keys changed meanwhile or the transaction would be too large, and with 4 if only some steps were
     written. If the keys already have the values that --to or --change asks for, that is a success.
 
@@ -255,8 +255,10 @@ def rollback(
 
 def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: bool, has_target: bool) -> None:
     """Exit unless a plan is empty because the keys already have the values that `--to` or `--change` asks for."""
-    is_name_known = plan.to is None  # --change has found it in the history
-    if not is_name_known and not _exists(client, key, prefix=prefix):
+    is_name_known = plan.to is None or _exists(client, key, prefix=prefix)  # --change has found it in the history
+    if has_target and not is_name_known:  # an earlier run of this command may have deleted the keys
+        is_name_known = next(client.history(key, prefix=prefix, since=plan.to), None) is not None
+    if not is_name_known:
         fail(ExitCode.NEGATIVE_RESULT, f"nothing to roll back: {_describe_absent(key, prefix=prefix)}")
     is_only_key_leased = bool(plan.leased_keys) and not prefix
     if is_only_key_leased or not has_target:

@@ -212,6 +212,7 @@ def test_file_of_unknown_format_is_replaced_only_on_request(cli, client):
     Path("app.properties").write_text("a=0\n")
     assert cli("export", "app/", "app.properties").code == ExitCode.FAILED
     assert Path("app.properties").read_text() == "a=0\n"
+    Path("app.properties").chmod(0o600)
     cli.ok("export", "app/", "app.properties", "--format", "jsonl")
     cli.ok("export", "app/", "app.properties")
 

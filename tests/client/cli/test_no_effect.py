@@ -78,6 +78,25 @@ def test_rollback_can_be_repeated(cli):
         assert b"nothing" in cli.ok("rollback", "--yes", *line.split())
 
 
+def test_rollback_that_deleted_all_keys_can_be_repeated(cli):
+    for name in ("shop/k", "--prefix shop"):
+        cli.ok("put", "shop/k", "new")
+        cli.ok("rollback", "--yes", "--to", "1", *name.split())
+        assert b"nothing" in cli.ok("rollback", "--yes", "--to", "1", *name.split())
+
+
+def test_export_does_not_take_its_file_for_the_folder(cli, tmp_path):
+    assert cli("export", str(tmp_path / "prod"), "--prefix", "out.yaml").code == 2
+
+
+@pytest.mark.parametrize("name", ["new.yaml", "new.jsonl"])
+def test_export_says_that_it_does_not_make_a_prepared_file_private(cli, tmp_path, name):
+    cli.ok("put", "shop/k", "secret")
+    (tmp_path / name).touch(0o644)
+    result = cli("export", "shop", str(tmp_path / name))
+    assert (result.code, "chmod" in result.err) == (0, True)
+
+
 def test_rollback_that_cannot_restore_its_temporary_key_fails(cli):
     cli.ok("put", "k", "good")
     cli.ok("put", "k", "bad", "--ttl", "600")

@@ -258,11 +258,15 @@ class AsyncMaintenance:
         if not self._is_timeout_unset(timeout):
             return await self._connections.run_unary(call, timeout)
 
-        await self._current_revision(None)  # finds an endpoint that serves, at which the next request starts
-        result = await self._scan(call, self._connections.context.new_failover().endpoint)
-        if isinstance(result, Failure):
-            raise to_error(result)
-        return result
+        context = self._connections.context
+        for _ in range(len(context.endpoints)):
+            await self._current_revision(None)  # finds an endpoint that serves, at which the next request starts
+            result = await self._scan(call, context.new_failover().endpoint)
+            if not isinstance(result, Failure):
+                return result
+            if result.code is not Code.UNAVAILABLE:
+                break
+        raise to_error(result)
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.

@@ -60,6 +60,15 @@ async def test_scans_work_while_the_first_endpoint_is_down(virtual_cluster):
     assert [item.error is None for item in hashes] == [False, True, True]
 
 
+@pytest.mark.kv_cluster(nodes=3)
+@pytest.mark.parametrize("scan", ["usage"], indirect=True)
+async def test_usage_starts_over_elsewhere_if_its_node_dies(virtual_cluster, scan):
+    scanning = asyncio.create_task(scan(virtual_cluster.client(timeout=None)))
+    await asyncio.sleep(1)
+    await virtual_cluster.kill(1)
+    assert await scanning == ()
+
+
 @pytest.mark.parametrize(
     ("options", "environment", "is_unset"),
     [([], {"KV_TIMEOUT": ""}, True), (["--timeout=5"], {}, False), ([], {"KV_TIMEOUT": "5"}, False)],

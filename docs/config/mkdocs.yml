@@ -94,11 +94,17 @@ nav:
           - kv-cluster: reference/commands/kv-cluster.md
           - kv-sim: reference/commands/kv-sim.md
           - kvstore-etcd: reference/commands/kvstore-etcd.md
+      - Applications:
+          - reference/configuration.md
+          - reference/coordination.md
+          - reference/locked-commands.md
       - Server:
           - reference/limits.md
           - reference/stability.md
           - Glossary: reference/glossary.md
           - reference/metrics.md
+          - reference/deployment.md
+          - reference/archive.md
           - reference/etcd-compatibility.md
           - performance.md
   - Internals:

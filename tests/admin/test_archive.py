@@ -571,7 +571,8 @@ def test_alerts(rig, tmp_path):
     guide = Page(ROOT / "docs/guides/point-in-time.md")
     assert {rule["alert"] for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]} <= {*guide.inline_code}
     served = {family.name for family in rig.archiver.collect()}
-    assert served == {code for code in guide.inline_code if code.startswith("kvstore_archive_")}
+    reference = Page(ROOT / "docs/reference/archive.md")
+    assert served == {code for code in reference.inline_code if code.startswith("kvstore_archive_")}
     healthy = {RESTORABLE: "0+60x240", "oldest_timestamp_seconds": "1x240", "keep_seconds": "172800x240"}
     scenarios = [
         (None, {}),

@@ -29,6 +29,7 @@ from benchmarks.suites import SUITES, compare, connections, keys
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 PAGE: Final = ROOT / "docs" / "performance.md"
 README: Final = ROOT / "README.md"
+_FLEET_FAULTS: Final = "in four faults (leader killed; leader paused; rolling restart; all nodes down)"
 _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
     "Puts from 1 connection": ("puts-1", 0),
     "Puts from 12 connections": ("puts-12", 0),
@@ -37,15 +38,16 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Gets from 384 connections": ("gets-384", 0),
     "Transactions from 1 connection": ("txns-1", 0),
     "Transactions from 384 connections": ("txns-384", 0),
-    "Keys deleted as one range": ("range-delete", 0),
-    "Kubernetes deleting 2,000 objects": ("apiserver", 2),
+    "Transactions from 384 connections, with 1 ms more per round trip and 2 ms per sync": ("zones-txns-384", 0),
+    "Keys removed by one range delete": ("range-delete", 0),
+    "Time for Kubernetes to delete 2,000 objects": ("apiserver", 2),
     "Write outage after the leader is killed": ("killed-leader", 0),
     "Memory per node with a million keys": ("footprint", 0),
-    "CPU for 500 idle services": ("fleet-500", 0),
-    "CPU for 5,000 idle services": ("fleet-5000", 0),
-    "Their disk writes per node": ("fleet-5000", 1),
-    "Their leases lost in a kill; pause; rolling restart; outage": ("fleet-5000", 5),
-    "The same for 2,000 with TLS and passwords": ("fleet-secure-2000", 5),
+    "CPU for 500 idle clients, each with a lease and a watch": ("fleet-500", 0),
+    "CPU for 5,000 idle clients, each with a lease and a watch": ("fleet-5000", 0),
+    "Disk writes per node for 5,000 idle clients, each with a lease and a watch": ("fleet-5000", 1),
+    f"Leases lost by 5,000 clients {_FLEET_FAULTS}": ("fleet-5000", 5),
+    f"Leases lost by 2,000 clients with TLS and passwords {_FLEET_FAULTS}": ("fleet-secure-2000", 5),
 }
 _PLANNED_CONNECTIONS: Final = (1, 12, 384)
 _PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))
@@ -169,11 +171,10 @@ def _format_reasons_for_etcd(results: Mapping[str, Json]) -> str:
 
 def render_readme(readme: str, results: Mapping[str, Json]) -> str:
     """Return `readme` with its comparison replaced."""
-    table, names = [["", "kvstore", "etcd", "kvstore between zones", "etcd between zones"]], []
+    table, names = [["", "kvstore", "etcd"]], []
     for label, (name, index) in _SUMMARY.items():
-        pair = [name, f"zones-{name}"]
-        table.append([label, *(cell for each in pair for cell in _format_both_stores(each, index, results))])
-        names += pair
+        table.append([label, *_format_both_stores(name, index, results)])
+        names.append(name)
     return _replace_generated(readme, "summary", _format_with_circumstances(table, names, results))
 
 

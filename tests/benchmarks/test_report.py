@@ -182,16 +182,23 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
     assert draw() == charts
 
 
-def test_pages_say_what_the_delays_cost_each_store() -> None:
+def test_readme_marks_the_better_figure_of_each_row() -> None:
+    results = {"puts-1": result([100], [200]), "gets-1": result([300], [200])}
+
+    lines = report.render_readme(report.README.read_text(encoding="utf-8"), results).splitlines()
+
+    assert "| Puts from 1 connection | 100/s | **200/s** |" in lines
+    assert "| Gets from 1 connection | **300/s** | 200/s |" in lines
+
+
+def test_page_says_what_the_delays_cost_each_store() -> None:
     results = {
         "puts-1": result([100], [200]),
         "control-puts-1": result([90], [160]),
         "zones-puts-1": result([60], [50]),
     }
 
-    readme = report.render_readme(report.README.read_text(encoding="utf-8"), results)
-
-    assert "| Puts from 1 connection | 100/s | **200/s** | **60.0/s** | 50.0/s |" in readme
     page = report.render_page(report.PAGE.read_text(encoding="utf-8"), results)
+
     assert "cost kvstore 40% of its rate and etcd 75%" in page
     assert "alone cost 10% and 20%" in page

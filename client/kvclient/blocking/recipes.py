@@ -98,7 +98,7 @@ class Leadership(Lock, Generic[V]):
     _inner: AsyncLeadership[V]
 
     def proclaim(self, value: V | str) -> None:
-        """Show observers a new value, without a new election.
+        """Show observers a new value, without a new election. Of concurrent calls, they may see only the last.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

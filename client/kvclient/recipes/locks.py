@@ -18,6 +18,7 @@ import os
 import re
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any, Generic, Self
 
@@ -38,6 +39,7 @@ from kvclient.errors import (
     LeaseLost,
     NotAcquired,
     Unavailable,
+    UnknownOutcome,
 )
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
@@ -494,6 +496,20 @@ class AsyncElection(Generic[V]):
             return decode_kv(_LENIENT_TEXT, kv)
 
 
+@dataclass
+class _Proclamations:
+    """The calls of `proclaim` during one leadership, numbered from 1.
+
+    Concurrent requests would void each other, so the calls take turns. Each writes the newest value, to keep up.
+    """
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    newest_number: int = 0
+    newest_value: bytes = b""
+    written_number: int = 0
+    written_revision: int = 0
+
+
 class AsyncLeadership(AsyncLock, Generic[V]):
     """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
 
@@ -509,8 +525,7 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         # Whether the campaign has been won, and no `with` or `acquire` has followed yet. The next `with` or `acquire`
         # then takes over this leadership instead of campaigning again.
         self._is_unclaimed = False
-        self._proclaiming = asyncio.Lock()  # concurrent calls of `proclaim` would void each other's requests
-        self._proclaimed_revision = 0  # the revision of this leadership's latest `proclaim`, if any
+        self._proclamations = _Proclamations()
 
     def __await__(self) -> Generator[Any, None, Self]:
         yield from self._campaign(Use(asyncio.current_task())).__await__()
@@ -535,11 +550,10 @@ class AsyncLeadership(AsyncLock, Generic[V]):
             await self._release_and_raise_if_lost()
         else:
             await super()._enqueue_and_wait(use, wait_s)
-            self._proclaiming = asyncio.Lock()  # the previous one may belong to a parent process or a closed loop
-            self._proclaimed_revision = 0
+            self._proclamations = _Proclamations()
 
     async def proclaim(self, value: V | str) -> None:
-        """Show observers a new value, without a new election.
+        """Show observers a new value, without a new election. Of concurrent calls, they may see only the last.
 
         Raises:
             LeaseLost: If this client is no longer the leader.
@@ -555,19 +569,29 @@ class AsyncLeadership(AsyncLock, Generic[V]):
             return kv is not None and kv.create_revision == create_revision and kv.lease == keep_alive.lease_id
 
         self._connections.check_loop()
+        calls = self._proclamations
+        calls.newest_number += 1
+        calls.newest_value = raw
+        own_number = calls.newest_number
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
-            async with self._proclaiming:
+            async with calls.turn:
+                if calls.written_number >= own_number:
+                    return
+                if clock() >= deadline:
+                    raise self._error(UnknownOutcome, Code.DEADLINE_EXCEEDED, "timed out behind an earlier proclaim")
+                sent_number = calls.newest_number
                 revision = await put_once(
                     self._connections,
                     keep_alive,
                     key=key,
-                    value=raw,
-                    mod_revision=self._proclaimed_revision or create_revision,
+                    value=calls.newest_value,
+                    mod_revision=calls.written_revision or create_revision,
                     may_replace=is_own_key,
-                    deadline=deadline,
+                    deadline=clock() + self._timeout_s,
                 )
                 if revision is not None:
-                    self._proclaimed_revision = revision
+                    calls.written_number = sent_number
+                    calls.written_revision = revision
                     return
             if was_acquired:  # otherwise the lease may belong to a new campaign
                 keep_alive.lose_key()

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from kvclient import RequestRejected
+from kvclient import KvError, RequestRejected
 from kvclient._connection.failover import Request
 from kvclient._connection.unary import UnaryCall
 
@@ -74,11 +74,32 @@ async def test_proclaims_keep_their_order_and_follow_other_writes_of_the_key(vir
     client = virtual_cluster.client()
     async with client.election("job").campaign("") as leadership:
         await client.put(leadership.key, "by hand", lease=leadership.lease_id)
-        async with client.watch(leadership.key) as watch:
-            values = [b"%d" % number for number in range(10)]
-            await asyncio.gather(*map(leadership.proclaim, values))
-            assert [(await anext(watch)).value for _ in values] == values
-            assert await watch.next(timeout=1) is None
+        await asyncio.gather(*(leadership.proclaim(str(number)) for number in range(10)))
+        values = [change.value async for change in client.history(leadership.key)][2:]
+        assert values == sorted(set(values))
+        assert values[-1] == b"9"
+
+
+@pytest.mark.parametrize("outage_s", [0, 12])
+async def test_proclaims_that_come_faster_than_the_answers_do_not_pile_up(tmp_path, outage_s):
+    async def proclaim_for(duration_s: int) -> None:
+        for _ in range(10 * duration_s):
+            calls.append(asyncio.create_task(asyncio.wait_for(leadership.proclaim(str(len(calls))), 11)))
+            await asyncio.sleep(0.1)
+
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        client = cluster.client(timeout=5)
+        leadership = await client.election("job", ttl=600).campaign("")
+        links = cluster.links(1, with_clients=True)
+        calls = []
+        with cluster.network.slowed(links, delay_s=0.15):
+            with cluster.network.cut(links):
+                await proclaim_for(outage_s)
+            await proclaim_for(10)
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert all(outcome is None or isinstance(outcome, KvError) for outcome in outcomes)
+        assert outcomes[-100:] == [None] * 100
+        assert int((await client.get(leadership.key)).value) == len(calls) - 1
 
 
 @pytest.mark.parametrize("with_clients", [False, True])

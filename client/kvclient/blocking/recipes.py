@@ -98,7 +98,10 @@ class Leadership(Lock, Generic[V]):
     _inner: AsyncLeadership[V]
 
     def proclaim(self, value: V | str) -> None:
-        """Show observers a new value, without a new election. Of concurrent calls, they may see only the last.
+        """Show observers a new value, without a new election.
+
+        Calls that overlap are merged: only the newest value is written, and they share its outcome. Such a call can
+        take up to twice the client's timeout.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

@@ -508,6 +508,7 @@ class _Proclamations:
     newest_value: bytes = b""
     written_number: int = 0
     written_revision: int = 0
+    is_lost: bool = False
 
 
 class AsyncLeadership(AsyncLock, Generic[V]):
@@ -553,7 +554,10 @@ class AsyncLeadership(AsyncLock, Generic[V]):
             self._proclamations = _Proclamations()
 
     async def proclaim(self, value: V | str) -> None:
-        """Show observers a new value, without a new election. Of concurrent calls, they may see only the last.
+        """Show observers a new value, without a new election.
+
+        Calls that overlap are merged: only the newest value is written, and they share its outcome. Such a call can
+        take up to twice the client's timeout.
 
         Raises:
             LeaseLost: If this client is no longer the leader.
@@ -577,6 +581,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
             async with calls.turn:
                 if calls.written_number >= own_number:
                     return
+                if calls.is_lost:
+                    raise keep_alive.lease_lost_error()
                 if clock() >= deadline:
                     raise self._error(UnknownOutcome, Code.DEADLINE_EXCEEDED, "timed out behind an earlier proclaim")
                 sent_number = calls.newest_number
@@ -593,6 +599,7 @@ class AsyncLeadership(AsyncLock, Generic[V]):
                     calls.written_number = sent_number
                     calls.written_revision = revision
                     return
+                calls.is_lost = True
             if was_acquired:  # otherwise the lease may belong to a new campaign
                 keep_alive.lose_key()
         raise keep_alive.lease_lost_error()

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from kvclient import KvError, RequestRejected
+from kvclient import KvError, LeaseLost, RequestRejected
 from kvclient._connection.failover import Request
 from kvclient._connection.unary import UnaryCall
 
@@ -100,6 +100,11 @@ async def test_proclaims_that_come_faster_than_the_answers_do_not_pile_up(tmp_pa
         assert all(outcome is None or isinstance(outcome, KvError) for outcome in outcomes)
         assert outcomes[-100:] == [None] * 100
         assert int((await client.get(leadership.key)).value) == len(calls) - 1
+
+        await client.delete(leadership.key)
+        with cluster.network.slowed(links, delay_s=0.15):
+            outcomes = await asyncio.gather(*(leadership.proclaim("") for _ in range(30)), return_exceptions=True)
+        assert {type(outcome) for outcome in outcomes} == {LeaseLost}
 
 
 @pytest.mark.parametrize("with_clients", [False, True])

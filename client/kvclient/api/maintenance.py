@@ -264,9 +264,10 @@ class AsyncMaintenance:
             result = await self._scan(call, context.new_failover().endpoint)
             if not isinstance(result, Failure):
                 return result
-            if result.code is not Code.UNAVAILABLE:
+            failure = result
+            if failure.code is not Code.UNAVAILABLE:
                 break
-        raise to_error(result)
+        raise to_error(failure)
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.

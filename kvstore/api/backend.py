@@ -1,4 +1,4 @@
-"""The interface between the API handlers and the replica. `kvstore.server.node.Node` implements it.
+"""The interface between the API handlers and the replica. `kvstore.server.node.node.Node` implements it.
 
 All methods are called on the event loop that owns the store, between two iterations of the node's main loop.
 """

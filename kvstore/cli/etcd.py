@@ -33,8 +33,8 @@ from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsCredentials
 from kvstore.paxos.types import node_id_of
 from kvstore.peers.transport.connector import Connector
-from kvstore.server.addresses import parse_client_urls
-from kvstore.server.config import (
+from kvstore.server.config.addresses import parse_client_urls
+from kvstore.server.config.server_config import (
     QUOTA_BYTES,
     REQUEST_BYTES_LIMIT,
     RETENTION_HELP,
@@ -45,10 +45,10 @@ from kvstore.server.config import (
     ServerConfig,
     parse_duration,
 )
-from kvstore.server.logs import configure_logging
+from kvstore.server.config.settings import options
+from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.settings import options
-from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
+from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded, find_own_node_id
 from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.options import ListOption, SingleOption
 

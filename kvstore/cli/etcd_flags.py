@@ -11,7 +11,7 @@ from typing import Final
 
 import yaml
 
-from kvstore.server.config import ConfigError
+from kvstore.server.config.server_config import ConfigError
 
 
 def _reason_by_flag(flags_by_reason: Mapping[str, str]) -> dict[str, str]:

@@ -12,9 +12,9 @@ from click.core import ParameterSource
 
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.net.tls import TlsConfigError
-from kvstore.server.config import ConfigError
+from kvstore.server.config.server_config import ConfigError
+from kvstore.server.config.settings import StartError
 from kvstore.server.memory import tune_gc_and_malloc
-from kvstore.server.settings import StartError
 from kvstore.state.errors import StateUnusable
 from kvstore.system import platform
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error

@@ -14,11 +14,11 @@ import click
 
 from kvstore.cli.node_command import HELP_SETTINGS, InvalidSetting, run_command, run_node
 from kvstore.cli.tls_flags import TlsFlags
-from kvstore.server.config import ConfigError, ServerConfig, load_toml
-from kvstore.server.logs import configure_logging
+from kvstore.server.config.server_config import ConfigError, ServerConfig, load_toml
+from kvstore.server.config.settings import Remedy, StartError, options
+from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.settings import Remedy, StartError, options
-from kvstore.server.startup import QUORUM_ADVICE, ClusterMismatch, ReplacementNeeded
+from kvstore.server.startup.bootstrap_or_join import QUORUM_ADVICE, ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
 from kvstore.system.owners import EMBEDDED_CONFIG

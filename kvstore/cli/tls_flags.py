@@ -8,7 +8,7 @@ from typing import Any, Final
 import click
 
 from kvstore.net.tls import CertsDirectory, TlsConfig
-from kvstore.server.settings import ConfigError, pop_fields, setting
+from kvstore.server.config.settings import ConfigError, pop_fields, setting
 from kvstore.system.options import SingleOption
 
 _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}

@@ -15,10 +15,10 @@ from typing import Final, NoReturn
 from kvstore.acceptor_log.errors import DiskFull, LogRollbackDetected, StorageError
 from kvstore.net.partitions import Partitions
 from kvstore.recovery.replica import HistoryDiverged
-from kvstore.server.config import ServerConfig
-from kvstore.server.listening import serving_probes_only
+from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.server import Server
-from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
+from kvstore.server.startup.bootstrap_or_join import ClusterExists, ClusterMismatch, NodeRemoved
+from kvstore.server.startup.ports import serving_probes_only
 from kvstore.server.tls import NodeTls
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
 from kvstore.system.output import flush_logs

@@ -9,7 +9,7 @@ Once the node has started, a put goes this way:
 1. The frontend reads the call and passes it to the API method, which checks it in `kvstore.api.pipeline`.
 2. The method turns the put into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the
    entry to the `Replica`.
-3. The node loop (`kvstore.server.node`) runs the replica, which has Paxos decide the entry and applies it to the
+3. The node loop (`kvstore.server.node.node`) runs the replica, which has Paxos decide the entry and applies it to the
    `Store`. The loop performs the replica's network and log I/O, and wakes the method with the result.
 
 The first put waits in the replica for two more things. The first is a leader: the node either hears from a leader, or
@@ -25,14 +25,14 @@ from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace
 from kvstore.api.auth.audit import AuditLog
 from kvstore.peers.transport.transport import MessageFilter
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.server.background import background_tasks
-from kvstore.server.client_port import open_client_port
-from kvstore.server.config import ServerConfig
-from kvstore.server.listening import check_ports
-from kvstore.server.membership import join_cluster
-from kvstore.server.recovery import recover
-from kvstore.server.running import RunningNode, prepare_to_serve, run_node
-from kvstore.server.storage import open_storage
+from kvstore.server.background.tasks import background_tasks
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.startup.client_port import open_client_port
+from kvstore.server.startup.membership import join_cluster
+from kvstore.server.startup.ports import check_ports
+from kvstore.server.startup.recovery import recover
+from kvstore.server.startup.running import RunningNode, prepare_to_serve, run_node
+from kvstore.server.startup.storage import open_storage
 from kvstore.server.supervisor import Supervisor
 from kvstore.server.tls import NodeTls
 from kvstore.system.node_output import READY_MESSAGE

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from kvstore.net.tls import Certificate, TlsConfigError, TlsCredentials
-from kvstore.server.config import Address, ServerConfig
+from kvstore.server.config.server_config import Address, ServerConfig
 
 logger = logging.getLogger(__name__)
 

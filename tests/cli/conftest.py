@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli import etcd, server
-from kvstore.server.config import ServerConfig
+from kvstore.server.config.server_config import ServerConfig
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 from kvstore.acceptor_log.directory import DataDirectory
 from kvstore.cli.etcd import command, main
 from kvstore.net.tls.authority import Authority
-from kvstore.server.config import Address
+from kvstore.server.config.server_config import Address
 from tests.waiting import WAIT_S
 
 

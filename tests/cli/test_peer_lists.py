@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.cli import server
-from kvstore.server.config import ConfigError, ServerConfig
+from kvstore.server.config.server_config import ConfigError, ServerConfig
 
 Members = Mapping[int, str]
 

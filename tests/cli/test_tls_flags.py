@@ -15,8 +15,8 @@ from kvstore.cli import admin, etcd, server
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
-from kvstore.server.config import Address
-from kvstore.server.logs import configure_logging
+from kvstore.server.config.server_config import Address
+from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.tls import NodeTls
 from tests.net.tls.certificates import node_tls_config
 

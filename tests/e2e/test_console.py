@@ -354,7 +354,7 @@ def test_certificate_signs_in_but_other_sites_cannot_use_it(browser, client):
 
 def test_pending_upgrade_is_shown_until_it_is_finalized(page, monkeypatch):
     old = LATEST_CLUSTER_VERSION - 1
-    monkeypatch.setattr("kvstore.server.startup.ClusterInfo", partial(ClusterInfo, version=old))
+    monkeypatch.setattr("kvstore.server.startup.bootstrap_or_join.ClusterInfo", partial(ClusterInfo, version=old))
     with InProcessCluster(nodes=1, **TIMING) as cluster, Client(cluster.endpoints, timeout=60) as client:
         visit(page, client)
         banner = page.get_by_text(f"from cluster version {old} to {LATEST_CLUSTER_VERSION} is pending")

@@ -26,7 +26,7 @@ from kvstore.cli import server
 from kvstore.embedded import node as embedded_node
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
-from kvstore.server.config import ConfigError
+from kvstore.server.config.server_config import ConfigError
 from kvstore.system import processes
 from tests.e2e.clusters import kv_admin
 from tests.releases import make_fixture

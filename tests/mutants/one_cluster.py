@@ -3,7 +3,8 @@
 from typing import Final
 
 from kvstore.cli import etcd
-from kvstore.server import peer_list, startup
+from kvstore.server.config import peer_list
+from kvstore.server.startup import bootstrap_or_join as startup
 from tests.mutants.mutant import Edit, Mutant
 
 _EDITS: Final = {

@@ -56,7 +56,7 @@ MUTANTS: Final = (
     Mutant(
         "frees space for a client in the middle of a slot",
         Edit(Store._may_free_space, "self.phase in WRITABLE_PHASES", "self.phase is not Phase.CHECKPOINTING"),
-        test="tests/server/test_store_phases.py::test_node_survives[in_slot-defragment]",
+        test="tests/server/node/test_store_phases.py::test_node_survives[in_slot-defragment]",
     ),
     Mutant(
         "reads the writes of a suspended command",

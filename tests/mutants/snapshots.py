@@ -92,6 +92,6 @@ MUTANTS: Final = (
     Mutant(
         "begins a snapshot in the middle of a slot",
         Edit(SnapshotSender._wait_until_ready, "store.phase is Phase.IN_SLOT", "False"),
-        test="tests/server/test_store_phases.py::test_node_survives[in_slot-back_up]",
+        test="tests/server/node/test_store_phases.py::test_node_survives[in_slot-back_up]",
     ),
 )

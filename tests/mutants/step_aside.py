@@ -20,7 +20,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.storage import quota
 from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
 from kvstore.replica.storage.quota import Quota
-from kvstore.server.node import Node
+from kvstore.server.node.node import Node
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIOS: Final = "tests/sim/test_step_aside.py"
@@ -28,7 +28,7 @@ _SCENARIOS: Final = "tests/sim/test_step_aside.py"
 _PRIORITY: Final = "tests/sim/test_leader_priority.py"
 _STALLS: Final = "tests/sim/test_stalled_state.py"
 _LINKS: Final = "tests/sim/test_slow_links.py"
-_CLIENTS: Final = "tests/server/test_stalled_state.py"
+_CLIENTS: Final = "tests/server/node/test_stalled_state.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -67,7 +67,7 @@ class Settings:
             "kvstore.peers.snapshot.stream._HISTORY_FRAME_BYTES": 64 << 10,
             "kvstore.recovery.integrity._SCRUB_INTERVAL_S": 8.0,
             "kvstore.replica.storage.corruption.CHECK_INTERVAL_SLOTS": 50,
-            "kvstore.server.quarantine._REBUILD_BACKOFF_S": 5.0,
+            "kvstore.server.node.quarantine._REBUILD_BACKOFF_S": 5.0,
         }
         defaults = ReplicaConfig.__init__.__kwdefaults__
         with ExitStack() as patches:

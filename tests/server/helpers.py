@@ -8,7 +8,7 @@ from typing import Any
 from kvclient import AsyncClient
 
 from kvstore.net.ports import PORTS_PER_NODE
-from kvstore.server.config import ServerConfig
+from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.server import Server
 from tests.waiting import WAIT_S
 

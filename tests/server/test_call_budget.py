@@ -44,7 +44,7 @@ _REQUESTS = {
 def _undisturbed_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give the nodes no message filter, as in production, and measure all work as instant, so that no turn ends."""
     monkeypatch.setattr("time.perf_counter", float)
-    monkeypatch.setattr("kvstore.server.client_port.Scheduler", partial(Scheduler, clock=float))
+    monkeypatch.setattr("kvstore.server.startup.client_port.Scheduler", partial(Scheduler, clock=float))
     monkeypatch.setattr("tests.virtual.servers.Server", lambda config, rng, **_: Server(config, rng=rng))
 
 

@@ -9,7 +9,7 @@ import pytest
 from kvclient import AsyncClient, Compacted, ResourceExhausted
 
 from kvstore.peers.snapshot.stream import FrameDecoder
-from kvstore.server.disk_thread import DiskThread
+from kvstore.server.node.disk_thread import DiskThread
 from tests.metrics import scrape
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.disk import LOG

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvstore.server.config import ServerConfig
-from kvstore.server.startup import describe_peer_listener
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.startup.bootstrap_or_join import describe_peer_listener
 
 
 @pytest.mark.parametrize(("other", "needs_remedy"), [("192.0.2.1", True), ("127.0.0.2", False)])

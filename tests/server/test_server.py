@@ -21,11 +21,11 @@ from kvstore.api.frontend import Frontend
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.replica import Replica
-from kvstore.server import listening
-from kvstore.server.config import Address, ConfigError, ServerConfig
-from kvstore.server.node import Node
+from kvstore.server.config.server_config import Address, ConfigError, ServerConfig
+from kvstore.server.node.node import Node
 from kvstore.server.process import serve
 from kvstore.server.server import Server
+from kvstore.server.startup import ports as listening
 from kvstore.state.store import Store
 from kvstore.system.processes import wait_until
 from tests.acceptor_log.helpers import hide_rows

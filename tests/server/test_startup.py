@@ -16,10 +16,11 @@ from benchmarks.tcp_proxy import TcpProxy
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.net.resolver import Resolver
-from kvstore.server import addresses, startup
-from kvstore.server.config import ServerConfig
-from kvstore.server.settings import StartError
-from kvstore.server.startup import ClusterExists, ClusterMismatch, check_may_found
+from kvstore.server.config import addresses
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.config.settings import StartError
+from kvstore.server.startup import bootstrap_or_join as startup
+from kvstore.server.startup.bootstrap_or_join import ClusterExists, ClusterMismatch, check_may_found
 from tests.server.helpers import node_config, running_server
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client, KvError
 
-from kvstore.server.config import Address, ConfigError, ServerConfig
+from kvstore.server.config.server_config import Address, ConfigError, ServerConfig
 from kvstore.system.processes import http_get
 from kvstore.testing.cluster import NodeFailed
 from tests.virtual.threaded import InProcessCluster

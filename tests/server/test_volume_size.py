@@ -11,8 +11,8 @@ import yaml
 from kvclient import Put
 
 from kvstore.acceptor_log.space import VOLUME_ADVICE, advised_volume_bytes
-from kvstore.server.config import QUOTA_BYTES as DEFAULT_QUOTA_BYTES
-from kvstore.server.node import Node
+from kvstore.server.config.server_config import QUOTA_BYTES as DEFAULT_QUOTA_BYTES
+from kvstore.server.node.node import Node
 from tests.e2e.clusters import mounted_tmpfs
 from tests.replica.storage.test_room import ORDERS, choose_keys
 from tests.seeds import seeds

@@ -23,8 +23,8 @@ from kvclient import AsyncClient
 from kvstore.api.frontend import Frontend
 from kvstore.net.partitions import NODES_MAX
 from kvstore.net.ports import free_base_port
-from kvstore.server.config import ServerConfig
-from kvstore.server.node import Node
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.node import Node
 from kvstore.testing.devcluster.base import ClusterLayout, next_node_id
 from tests.virtual.servers import Servers, server_config
 from tests.waiting import WAIT_S, until

@@ -148,7 +148,7 @@ class Disk:
 
 
 class DiskThread:
-    """Stands in for `kvstore.server.disk_thread.DiskThread`: a job waits for `disk`, and then runs on the loop."""
+    """Stands in for `kvstore.server.node.disk_thread.DiskThread`: a job waits for `disk`, and then runs on the loop."""
 
     def __init__(self, name: str, host: Host, disk: Disk) -> None:
         self._file = {"log-sync": LOG, "checkpoint": STATE}[name]

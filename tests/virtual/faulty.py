@@ -31,7 +31,7 @@ from kvstore.acceptor_log.space import DiskSpace
 from kvstore.callers import Scheduler
 from kvstore.net.partitions import NODES_MAX, Partitions
 from kvstore.server import process
-from kvstore.server.config import ServerConfig
+from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.server import Server
 from tests.virtual import peer_calls
 from tests.virtual.cluster import VirtualCluster
@@ -286,7 +286,7 @@ class FaultyCluster(VirtualCluster):
             patch.object(SqliteAcceptorLog, "_commit_rows", _unless_full(SqliteAcceptorLog._commit_rows)),
             # Threads
             patch("tests.virtual.clock._is_another_thread_working", lambda: False),
-            patch("kvstore.server.node.DiskThread", lambda name: DiskThread(name, _machine(), _machine().disk)),
+            patch("kvstore.server.node.node.DiskThread", lambda name: DiskThread(name, _machine(), _machine().disk)),
             patch.object(HighWaterFile, "start_sync_thread", lambda file: setattr(file, "_fdatasync", lambda _: None)),
             patch.object(HighWaterFile, "write", _and_sync(HighWaterFile.write)),
             patch.object(loop, "run_in_executor", _run_job),

@@ -11,11 +11,11 @@ from kvstore.net.tls import CertsDirectory
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import node_id_of
-from kvstore.server.config import ServerConfig
-from kvstore.server.node import Node
-from kvstore.server.running import RunningNode
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.node import Node
 from kvstore.server.server import Server
-from kvstore.server.startup import NodeRemoved
+from kvstore.server.startup.bootstrap_or_join import NodeRemoved
+from kvstore.server.startup.running import RunningNode
 from kvstore.testing.cluster import NodeFailed
 from tests.net.tls.certificates import node_tls_config
 

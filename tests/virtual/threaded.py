@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kvstore.server.config import ServerConfig
+from kvstore.server.config.server_config import ServerConfig
 from kvstore.testing.cluster import ClusterError, TestCluster
 from tests.virtual.clock import SteadyLoop
 from tests.virtual.servers import Servers, server_config

@@ -21,7 +21,7 @@ from kvstore.api.frontend.item_count import is_repeated
 from tests.api.auth.denied_calls import write_as_node
 from tests.api.contract.ways import NEIGHBOUR_KEY, WAYS, Outcome, Ways
 from tests.seeds import seeds
-from tests.server.test_stalled_state import stalled_state
+from tests.server.node.test_stalled_state import stalled_state
 from tests.state.helpers import delete, entry, get, grant, put, revoke, txn
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import until

@@ -15,12 +15,12 @@ from kvstore.api.callers import CallerMetrics
 from kvstore.api.frontend import Frontend
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
-from kvstore.server.config import ServerConfig
-from kvstore.server.listening import bind_client_ports
+from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.memory import process_memory
-from kvstore.server.metrics import NodeMetrics, NodeState, NoNodeMetrics, ServerMetrics
-from kvstore.server.serving import STARTING, NodeFacts, StartStep, serving_state
-from kvstore.server.storage import Storage
+from kvstore.server.monitoring.metrics import NodeMetrics, NodeState, NoNodeMetrics, ServerMetrics
+from kvstore.server.node.serving import STARTING, NodeFacts, StartStep, serving_state
+from kvstore.server.startup.ports import bind_client_ports
+from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor
 from kvstore.server.tls import NodeTls
 from kvstore.state.store import Phase

@@ -18,9 +18,9 @@ from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.snapshot.files import DiskSnapshotFiles
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.recovery.replica import check_not_diverged, open_log, open_store, reset_log_if_removed
-from kvstore.server.config import ServerConfig
-from kvstore.server.disk_space import wait_for_space
-from kvstore.server.startup import refusal_to_start_empty
+from kvstore.server.background.disk_space import wait_for_space
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.startup.bootstrap_or_join import refusal_to_start_empty
 from kvstore.server.supervisor import Supervisor
 from kvstore.server.tls import NodeTls
 from kvstore.state.store import Store

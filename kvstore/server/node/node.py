@@ -63,7 +63,7 @@ from kvstore.replica.steps import (
     SyncLog,
     TruncateLog,
 )
-from kvstore.server.disk_thread import DiskThread
+from kvstore.server.node.disk_thread import DiskThread
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Phase, StoreMaintainer
 from kvstore.state.timeline import RUNS_MAX

@@ -52,11 +52,11 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
-from kvstore.server.addresses import are_loopback, find_shared_addresses, resolve_promptly
-from kvstore.server.config import Address, ServerConfig
-from kvstore.server.peer_list import remedy_for_shared_name
-from kvstore.server.serving import StartStep
-from kvstore.server.settings import Remedy, StartError
+from kvstore.server.config.addresses import are_loopback, find_shared_addresses, resolve_promptly
+from kvstore.server.config.peer_list import remedy_for_shared_name
+from kvstore.server.config.server_config import Address, ServerConfig
+from kvstore.server.config.settings import Remedy, StartError
+from kvstore.server.node.serving import StartStep
 from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.store import Store

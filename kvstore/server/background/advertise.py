@@ -20,10 +20,10 @@ from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
-from kvstore.server.addresses import DEFAULT_PEER
-from kvstore.server.config import ServerConfig
-from kvstore.server.node import Node
-from kvstore.server.peer_list import format_peers
+from kvstore.server.config.addresses import DEFAULT_PEER
+from kvstore.server.config.peer_list import format_peers
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.node import Node
 from kvstore.system.node_output import JOINED_MESSAGE
 from kvstore.system.platform import notify_systemd_ready
 from kvstore.system.threads import run_in_own_thread, start_in_own_thread

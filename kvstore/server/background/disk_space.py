@@ -12,10 +12,10 @@ from prometheus_client import CollectorRegistry
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import STEPPED_ASIDE
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.server.config import ServerConfig
-from kvstore.server.listening import serving_probes_only
-from kvstore.server.metrics import NodeState, NoNodeMetrics, ServerMetrics
-from kvstore.server.node import Node
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.monitoring.metrics import NodeState, NoNodeMetrics, ServerMetrics
+from kvstore.server.node.node import Node
+from kvstore.server.startup.ports import serving_probes_only
 from kvstore.server.tls import NodeTls
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.timing import StageTimers

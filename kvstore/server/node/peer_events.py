@@ -25,10 +25,10 @@ from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.host_monitor import HostMonitor
 from kvstore.peers.transport.transport import PeerHandler, PeerTransport
 from kvstore.recovery.replica import mark_diverged, mark_log_rolled_back
-from kvstore.server.config import ServerConfig
-from kvstore.server.node import Node
-from kvstore.server.serving import Serving
-from kvstore.server.startup import ClusterMismatch
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.node import Node
+from kvstore.server.node.serving import Serving
+from kvstore.server.startup.bootstrap_or_join import ClusterMismatch
 from kvstore.server.supervisor import Supervisor
 
 

@@ -12,14 +12,14 @@ from kvstore.api.auth.root_reset import apply_root_password_reset
 from kvstore.net import unix
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.recovery.integrity import scrub
-from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable
-from kvstore.server.config import Address, ServerConfig
-from kvstore.server.disk_space import report_low_space
+from kvstore.server.background.advertise import announce_ready, publish_peer_address, warn_while_unreachable
+from kvstore.server.background.disk_space import report_low_space
+from kvstore.server.background.stuck_readers import leave_stuck_readers
+from kvstore.server.config.server_config import Address, ServerConfig
+from kvstore.server.monitoring.slow_links import warn_of_slow_links
 from kvstore.server.row_publisher import RowPublisher
-from kvstore.server.running import RunningNode
-from kvstore.server.slow_links import warn_of_slow_links
-from kvstore.server.storage import Storage
-from kvstore.server.stuck_readers import leave_stuck_readers
+from kvstore.server.startup.running import RunningNode
+from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Work
 
 _FILE_CHECK_S: Final = 0.5  # how often to check that the node's files still exist

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.replica.leadership.health import HealthStatus, Serves
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.server.serving import NodeFacts, StartStep, serving_state
+from kvstore.server.node.serving import NodeFacts, StartStep, serving_state
 
 FETCHING, WAITING = StartStep("fetching a snapshot"), StartStep("waiting for node 2", is_blocked=True)
 HEALTHY = HealthStatus()

@@ -20,11 +20,11 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.transport import MessageFilter, PeerTransport
 from kvstore.replica.requests.cluster_clock import ClusterClock
-from kvstore.server.client_port import ClientPort
-from kvstore.server.config import ServerConfig
-from kvstore.server.listening import reporting_bind_errors
-from kvstore.server.startup import STRAGGLER_WAIT_S, Startup, refusal_to_start_empty
-from kvstore.server.storage import Storage
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.startup.bootstrap_or_join import STRAGGLER_WAIT_S, Startup, refusal_to_start_empty
+from kvstore.server.startup.client_port import ClientPort
+from kvstore.server.startup.ports import reporting_bind_errors
+from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor, cancel_and_wait
 from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ROOT

@@ -18,7 +18,7 @@ from kvstore.net import is_wildcard, unix
 from kvstore.net.listener import bind_socket
 from kvstore.net.resolver import look_up
 from kvstore.net.tls import TlsConfig
-from kvstore.server.settings import ConfigError
+from kvstore.server.config.settings import ConfigError
 from kvstore.system.threads import start_in_own_thread
 
 _LOOKUP_TIMEOUT_S: Final = 2.0

@@ -20,17 +20,17 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import RaiseVersion
 from kvstore.replica.replica import Replica
-from kvstore.server.advertise import notify_systemd_if_led
-from kvstore.server.client_port import ClientPort
-from kvstore.server.config import ServerConfig
-from kvstore.server.membership import JoinedCluster
-from kvstore.server.metrics import NodeMetrics
-from kvstore.server.node import Node
-from kvstore.server.peer_events import PeerEvents, monitor_leader_host
-from kvstore.server.quarantine import restart_when_quarantined
-from kvstore.server.serving import Serving, StartStep
-from kvstore.server.startup import membership_error
-from kvstore.server.storage import Storage
+from kvstore.server.background.advertise import notify_systemd_if_led
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.monitoring.metrics import NodeMetrics
+from kvstore.server.node.node import Node
+from kvstore.server.node.peer_events import PeerEvents, monitor_leader_host
+from kvstore.server.node.quarantine import restart_when_quarantined
+from kvstore.server.node.serving import Serving, StartStep
+from kvstore.server.startup.bootstrap_or_join import membership_error
+from kvstore.server.startup.client_port import ClientPort
+from kvstore.server.startup.membership import JoinedCluster
+from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor
 from kvstore.state.errors import StateCorrupt
 from kvstore.system.platform import monotonic_clock

@@ -14,9 +14,9 @@ from kvstore.paxos.types import PaxosConfig
 from kvstore.recovery.replica import SnapshotNeeded, recover_replica
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
-from kvstore.server.config import ServerConfig
-from kvstore.server.membership import JoinedCluster
-from kvstore.server.storage import Storage
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.startup.membership import JoinedCluster
+from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor
 from kvstore.state.restore import bump_revision_after_restore
 from kvstore.state.store import Phase

@@ -12,9 +12,9 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
 from kvstore.recovery.replica import mark_state_corrupt
-from kvstore.server.config import ServerConfig
-from kvstore.server.node import Node
-from kvstore.server.serving import Serving
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.node import Node
+from kvstore.server.node.serving import Serving
 from kvstore.server.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)

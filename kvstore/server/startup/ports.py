@@ -14,9 +14,9 @@ from kvstore.api.frontend import Frontend, ServingState
 from kvstore.net.ports import check_bind
 from kvstore.net.resolver import resolve_listener
 from kvstore.paxos.types import NodeId
-from kvstore.server.config import Address, ConfigError, ServerConfig
-from kvstore.server.peer_list import standard_client_ports
-from kvstore.server.settings import Remedy
+from kvstore.server.config.peer_list import standard_client_ports
+from kvstore.server.config.server_config import Address, ConfigError, ServerConfig
+from kvstore.server.config.settings import Remedy
 from kvstore.server.tls import NodeTls
 from kvstore.system.threads import run_in_own_thread
 

@@ -17,8 +17,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
-from kvstore.server.addresses import DEFAULT_PEER, Address, find_shared_addresses, is_on_this_machine, pairs_on_one_host
-from kvstore.server.settings import ConfigError, Remedy
+from kvstore.server.config.addresses import (
+    DEFAULT_PEER,
+    Address,
+    find_shared_addresses,
+    is_on_this_machine,
+    pairs_on_one_host,
+)
+from kvstore.server.config.settings import ConfigError, Remedy
 
 _STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # the ports of nodes 1, 2 and so on, as in `kv-cluster`
 _UNPRIVILEGED_PORTS: Final = range(1024, 65536)

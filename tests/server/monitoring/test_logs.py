@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 
-from kvstore.server.logs import RateLimit, configure_logging
+from kvstore.server.monitoring.logs import RateLimit, configure_logging
 
 logger = logging.getLogger("kvstore.test")
 

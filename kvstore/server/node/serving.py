@@ -11,7 +11,7 @@ from kvstore.api.backend import Listeners
 from kvstore.api.frontend import Frontend, ServingState
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.replica.leadership.health import HealthStatus, Serves
-from kvstore.server.node import Node
+from kvstore.server.node.node import Node
 
 
 class StartStep(NamedTuple):

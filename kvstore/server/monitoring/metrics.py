@@ -29,8 +29,8 @@ from kvstore.replica.leadership.health import live_verdicts
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.replica.storage.quota import Quota
-from kvstore.server.config import ServerConfig
-from kvstore.server.node import Node
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.node import Node
 from kvstore.state.reader import StoreReader
 from kvstore.system.output import DroppedLines
 from kvstore.system.platform import monotonic_clock

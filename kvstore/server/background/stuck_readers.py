@@ -16,7 +16,7 @@ from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.snapshot.files import replace_state
 from kvstore.peers.snapshot.send import between_iterations
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.server.node import Node
+from kvstore.server.node.node import Node
 from kvstore.state.store import WRITABLE_PHASES
 
 logger = logging.getLogger(__name__)

@@ -29,9 +29,10 @@ from kvstore.net.ports import free_base_port
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.recovery import integrity
 from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
-from kvstore.server import background, storage
-from kvstore.server.config import Address, ServerConfig
+from kvstore.server.background import tasks as background
+from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.server import Server
+from kvstore.server.startup import storage
 from kvstore.state.errors import StateCorrupt
 from tests.acceptor_log.helpers import flip_bit
 from tests.metrics import scrape

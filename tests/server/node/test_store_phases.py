@@ -73,7 +73,7 @@ async def defragment(cluster: VirtualCluster, _patch: pytest.MonkeyPatch) -> Non
 
 async def suspect_a_stuck_reader(_cluster: VirtualCluster, patch: pytest.MonkeyPatch) -> None:
     sizes = count(1 << 30)
-    patch.setattr("kvstore.server.stuck_readers._size_bytes", lambda _wal: next(sizes))
+    patch.setattr("kvstore.server.background.stuck_readers._size_bytes", lambda _wal: next(sizes))
     patch.setattr(StoreMaintainer, "is_checkpoint_blocked", True)
 
 

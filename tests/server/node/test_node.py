@@ -14,8 +14,8 @@ from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, 
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.messages import Forward
-from kvstore.server.advertise import publish_member
-from kvstore.server.node import _BACKUPS_MAX, Node
+from kvstore.server.background.advertise import publish_member
+from kvstore.server.node.node import _BACKUPS_MAX, Node
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import start_task, until
 

@@ -26,10 +26,10 @@ from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
 from kvstore.replica.config import LOG_BYTES_MAX, LOG_SLOTS_MAX, HistoryRetention
-from kvstore.server.addresses import DEFAULT_PEER, Address, advertised_urls, default_host, parse_client_urls
-from kvstore.server.logs import LogFormat
-from kvstore.server.peer_list import default_client_port, parse_peers, resolve_peers
-from kvstore.server.settings import ConfigError, pop_fields, setting
+from kvstore.server.config.addresses import DEFAULT_PEER, Address, advertised_urls, default_host, parse_client_urls
+from kvstore.server.config.peer_list import default_client_port, parse_peers, resolve_peers
+from kvstore.server.config.settings import ConfigError, pop_fields, setting
+from kvstore.server.monitoring.logs import LogFormat
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.safe_paths import open_unplanted
 

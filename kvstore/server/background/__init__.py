@@ -1,0 +1,1 @@
+"""The tasks that run beside the node loop. `tasks` lists them all."""

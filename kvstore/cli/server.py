@@ -16,12 +16,12 @@ from kvstore.cli.node_command import HELP_SETTINGS, InvalidSetting, run_command,
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.server.config.server_config import ConfigError, ServerConfig, load_toml
 from kvstore.server.config.settings import Remedy, StartError, options
+from kvstore.server.embedding.owners import EMBEDDED_CONFIG
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup.bootstrap_or_join import QUORUM_ADVICE, ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
-from kvstore.system.owners import EMBEDDED_CONFIG
 
 # The headings of `--help`, and the flags under each.
 SECTIONS: Final = {

@@ -1,6 +1,6 @@
 """Linearizable gets without a call to the node of an embedded store.
 
-The node publishes a table in shared memory (`kvstore.system.row_table`), and holds a lock on the table for as long as
+The node publishes a table in shared memory (`kvstore.server.embedding.row_table`), and holds a lock on the table for as long as
 clients may use it. Each key has a *cell* in the table, which holds the id of the key's newest row in `state.db`.
 
 A client caches *entries*. An entry is a key-value *pair*, read from `state.db` or from the node, together with the
@@ -60,10 +60,10 @@ from kvclient._connection.calls import TXN_OPERATIONS_MAX
 from kvclient.model.results import KeyValue
 
 from kvstore.embedded.node import EmbeddedNode
+from kvstore.server.embedding.row_table import ROW_MASK, RowTableReader
 from kvstore.state.limits import RESPONSE_BYTES_MAX
 from kvstore.state.mvcc.history_table import try_read_row
 from kvstore.system.platform import monotonic_clock
-from kvstore.system.row_table import ROW_MASK, RowTableReader
 
 CACHE_BYTES_MAX: Final = 32 << 20
 _ENTRY_BYTES: Final = 500  # the memory of an entry apart from its key and value

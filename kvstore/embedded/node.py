@@ -3,7 +3,7 @@
 Each call of `kvstore.open` creates an `EmbeddedNode`, which is one *user* of the directory. The users may be in
 different processes. They coordinate only through file locks, which the kernel releases however a process ends:
 
-- Each user holds a shared lock on `owners.lock`, which makes it an *owner* (`kvstore.system.owners`). The node stops
+- Each user holds a shared lock on `owners.lock`, which makes it an *owner* (`kvstore.server.embedding.owners`). The node stops
   when no owner is left.
 - `embedded.toml` says how the node was started. The node inherits the locked file as its standard input, and so keeps
   it locked for as long as it lives. Each user polls that lock to see whether the node is running.
@@ -44,9 +44,7 @@ from kvstore.embedded.settings import (
     resolve,
     to_toml,
 )
-from kvstore.system import prerelease, processes
-from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
-from kvstore.system.owners import (
+from kvstore.server.embedding.owners import (
     DISMISSED,
     EMBEDDED_CONFIG,
     OWNERS_LOCK,
@@ -54,10 +52,12 @@ from kvstore.system.owners import (
     hold_directory,
     remove_unused_lock,
 )
+from kvstore.server.embedding.row_table import RowTableReader, open_table, table_name
+from kvstore.system import prerelease, processes
+from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.platform import fsync, monotonic_clock, peer_process_id, peer_user_id
 from kvstore.system.processes import KV_SERVER, Process, wait_until
 from kvstore.system.release import RELEASE
-from kvstore.system.row_table import RowTableReader, open_table, table_name
 from kvstore.system.safe_paths import check_own, open_own, resolve_directory
 from kvstore.system.sqlite import APPLICATION_ID
 

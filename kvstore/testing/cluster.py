@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from kvstore.net.partitions import NODES_MAX
 from kvstore.net.ports import free_base_port
-from kvstore.system.owners import hold_directory
+from kvstore.server.embedding.owners import hold_directory
 from kvstore.testing.devcluster.base import Cluster, ClusterError
 from kvstore.testing.devcluster.cluster import LocalCluster
 

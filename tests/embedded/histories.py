@@ -21,7 +21,7 @@ KEYS = ("a", "b")
 # A node whose row table does not expire, so that no clock can hide a missing withdrawal.
 _NODE = """
 import runpy, sys
-from kvstore.server import row_publisher
+from kvstore.server.embedding import row_publisher
 row_publisher.VALID_S = 1e6
 if descriptions := {descriptions!r}:
     from tests.mutants.local_reads import MUTANTS

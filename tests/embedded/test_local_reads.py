@@ -25,8 +25,8 @@ import kvstore
 from kvstore.embedded import local_reads
 from kvstore.embedded import node as embedded_node
 from kvstore.net.ports import free_base_port
-from kvstore.server.row_publisher import VALID_S
-from kvstore.system.row_table import open_table
+from kvstore.server.embedding.row_publisher import VALID_S
+from kvstore.server.embedding.row_table import open_table
 from tests.e2e.clusters import kv_admin
 from tests.embedded import histories
 from tests.embedded.histories import Call, User
@@ -412,7 +412,7 @@ def test_checkpoints_pass_a_reader_that_has_stopped_in_the_middle_of_a_read(kv, 
 def test_table_cannot_be_truncated_and_is_invisible_until_published():
     script = """
 import sys
-from kvstore.system.row_table import RowTableWriter
+from kvstore.server.embedding.row_table import RowTableWriter
 table = RowTableWriter("name", capacity=0, txn_operations_max=1)
 for step in (lambda: table.publish(valid_until=1e12, checkpointed_end=0), table.withdraw, lambda: None):
     print(table._fd, flush=True)

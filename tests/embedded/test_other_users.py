@@ -16,7 +16,7 @@ import kvstore
 from kvstore.admin.object_store import Location, StorageRefused
 from kvstore.cli import admin
 from kvstore.embedded import node as embedded_node
-from kvstore.system.row_table import open_table, table_name
+from kvstore.server.embedding.row_table import open_table, table_name
 from kvstore.system.safe_paths import UnsafePath, open_unplanted, resolve_directory
 from tests.e2e.clusters import script_path
 from tests.embedded.test_open import contents, kill_node, nodes_of
@@ -140,7 +140,7 @@ def empty_row_table(name: str, *, user: int) -> Iterator[int]:
     """Yield the id of a process of `user` that publishes a table in which every key is absent."""
     script = f"""
 import os, sys
-from kvstore.system.row_table import RowTableWriter
+from kvstore.server.embedding.row_table import RowTableWriter
 os.setuid({user})
 table = RowTableWriter({name!r}, capacity=0, txn_operations_max=128)
 table.publish(valid_until=1e12, checkpointed_end=0)

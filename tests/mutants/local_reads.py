@@ -3,9 +3,9 @@
 from typing import Final
 
 from kvstore.embedded.local_reads import EmbeddedReads, _Rows
-from kvstore.server.row_publisher import RowPublisher
+from kvstore.server.embedding.row_publisher import RowPublisher
+from kvstore.server.embedding.row_table import RowTableReader, RowTableWriter
 from kvstore.state.mvcc.history_table import try_read_row
-from kvstore.system.row_table import RowTableReader, RowTableWriter
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/embedded/test_local_reads.py"

@@ -16,8 +16,8 @@ from kvstore.server.background.advertise import announce_ready, publish_peer_add
 from kvstore.server.background.disk_space import report_low_space
 from kvstore.server.background.stuck_readers import leave_stuck_readers
 from kvstore.server.config.server_config import Address, ServerConfig
+from kvstore.server.embedding.row_publisher import RowPublisher
 from kvstore.server.monitoring.slow_links import warn_of_slow_links
-from kvstore.server.row_publisher import RowPublisher
 from kvstore.server.startup.running import RunningNode
 from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Work

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.api.errors import ApiError
+from kvstore.server.embedding.row_table import RowTableWriter, table_name
 from kvstore.server.node.node import Node
 from kvstore.server.node.serving import Serving
 from kvstore.system.platform import monotonic_clock
-from kvstore.system.row_table import RowTableWriter, table_name
 
 logger = logging.getLogger(__name__)
 

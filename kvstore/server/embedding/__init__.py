@@ -1,0 +1,1 @@
+"""The node's side of an embedded store: its lifetime and local reads. The application's side is `kvstore.embedded`."""

@@ -24,8 +24,8 @@ from benchmarks.load.generator import LoadGenerator
 from benchmarks.settings import Settings
 from benchmarks.suites.scaling import sample_idle_cpu
 from kvstore.state.database.connection import open_state
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 
 _TIMEOUT_S: Final = 600.0
 _VACUUM_QUIET_S: Final = 15.0

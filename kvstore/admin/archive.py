@@ -45,10 +45,10 @@ from kvstore.recovery.replica import load_configurations
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import UnknownCommand
-from kvstore.state.put_batch import split_entry
+from kvstore.state.slots.timeline import Run, TimelineTail
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.timeline import Run, TimelineTail
-from kvstore.state.unlogged import NOTHING_UNLOGGED
+from kvstore.state.transactions.put_batch import split_entry
 
 MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")

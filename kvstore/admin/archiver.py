@@ -53,7 +53,7 @@ from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, Version, temporary_file
 from kvstore.admin.restore import verify_backup
-from kvstore.state.timeline import Run, last_run_below
+from kvstore.state.slots.timeline import Run, last_run_below
 from kvstore.system.threads import start_in_own_thread
 
 logger = logging.getLogger(__name__)

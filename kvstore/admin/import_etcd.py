@@ -29,7 +29,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.restore import write_backup
-from kvstore.state.auth import ROOT
+from kvstore.state.auth.access_control import ROOT
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import RequestRejected, StateUnusable
 from kvstore.state.leases import TTL_MIN_S, Lease

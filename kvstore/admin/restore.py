@@ -40,12 +40,12 @@ from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
 from kvstore.state.database.tables import RUNS
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
-from kvstore.state.intervals import Interval
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.restore import describe_restored_backup, prepare_for_restore
+from kvstore.state.slots.timeline import Run, last_run_below
 from kvstore.state.store import Store
-from kvstore.state.timeline import Run, last_run_below
+from kvstore.state.transactions.intervals import Interval
 from kvstore.system import platform
 from kvstore.system.prerelease import is_prerelease_state, lacks_application_id
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error

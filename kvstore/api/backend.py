@@ -14,7 +14,7 @@ from kvproto.session_pb2 import Leader
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 from kvstore.state.reader import StoreReader
 from kvstore.state.results import Result
 from kvstore.state.store import StoreMaintainer

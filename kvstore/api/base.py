@@ -26,7 +26,7 @@ from kvstore.api.errors import (
 )
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
-from kvstore.state.auth import INTERNAL_PRINCIPAL, AccessDenied
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL, AccessDenied
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.store import Phase
 

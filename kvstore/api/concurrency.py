@@ -65,9 +65,9 @@ from kvstore.api.pipeline import random_lease_id
 from kvstore.api.request import DirectRequest, MeasuredWrite
 from kvstore.api.watch import WatchService
 from kvstore.callers import UNMETERED, Account, Group, Reservation, drop_tracebacks, write_units
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.errors import Compacted
-from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 
 CLEANUP_BYTES_MAX: Final = 16 << 20
 """The memory limit for cleaning up after one caller's failed calls. At the limit, that caller's new calls wait."""

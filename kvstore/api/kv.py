@@ -27,7 +27,7 @@ from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
 from kvstore.api.request import Gets, Outcome, Request
 from kvstore.state.mvcc.ranges import has_revision_filters
-from kvstore.state.put_batch import merge_puts
+from kvstore.state.transactions.put_batch import merge_puts
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
 _FIELD_PREFIX_BYTES: Final = 2  # protobuf puts a tag byte and a length byte before a value of under 128 bytes

@@ -29,7 +29,7 @@ from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
 from kvstore.callers import Account
 from kvstore.replica.requests.leases import RENEWAL_INTERVAL_S
-from kvstore.state.auth import PermissionDenied
+from kvstore.state.auth.access_control import PermissionDenied
 from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import Resumable
 

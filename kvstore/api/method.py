@@ -16,7 +16,7 @@ from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
 from kvstore.callers import UNMETERED, Account
-from kvstore.state.auth import ACCESS_DENIED_MESSAGES, ANONYMOUS
+from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS
 
 
 class Policy(Enum):

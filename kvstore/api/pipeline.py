@@ -36,20 +36,20 @@ from kvstore.api.method import Context
 from kvstore.api.pacing import result_if_cheap, run_in_slices
 from kvstore.api.request import DirectRequest, Gets, MeasuredWrite, Request, RequestT, ValidRead, ValidWrite
 from kvstore.callers import WINDOW_UNITS, Account, Ticket, drop_tracebacks, write_units
-from kvstore.state.auth import AccessDenied, PermissionDenied
+from kvstore.state.auth.access_control import AccessDenied, PermissionDenied
+from kvstore.state.auth.footprint import Footprint
 from kvstore.state.errors import LimitExceeded, RequestRejected, RequestTooLarge
-from kvstore.state.footprint import Footprint
-from kvstore.state.limits import (
+from kvstore.state.limits.state_limits import (
     REQUEST_BYTES_MAX,
     RESPONSE_BYTES_MAX,
     SMALL_COMMAND_BYTES,
     TXN_OPERATIONS_MAX,
     TXN_TOTAL_OPERATIONS_MAX,
 )
-from kvstore.state.put_batch import split_result
 from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish, with_cost
-from kvstore.state.validation import check_cluster_version, check_command, check_range, check_txn
+from kvstore.state.transactions.put_batch import split_result
+from kvstore.state.transactions.validation import check_cluster_version, check_command, check_range, check_txn
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 PART_UNITS: Final = 128

@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.state.footprint import Footprint
+from kvstore.state.auth.footprint import Footprint
 
 # For each type of command, the name of the field of `Entry` that holds it.
 _ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}

@@ -49,7 +49,7 @@ from kvstore.server.config.settings import options
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded, find_own_node_id
-from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.options import ListOption, SingleOption
 
 logger = logging.getLogger(__name__)

@@ -61,7 +61,7 @@ from kvclient.model.results import KeyValue
 
 from kvstore.embedded.node import EmbeddedNode
 from kvstore.server.embedding.row_table import ROW_MASK, RowTableReader
-from kvstore.state.limits import RESPONSE_BYTES_MAX
+from kvstore.state.limits.state_limits import RESPONSE_BYTES_MAX
 from kvstore.state.mvcc.history_table import try_read_row
 from kvstore.system.platform import monotonic_clock
 

@@ -57,8 +57,8 @@ from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
 from kvstore.state.reader import StoreReader
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
 

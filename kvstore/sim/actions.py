@@ -39,7 +39,7 @@ from kvstore.sim.linearizability.model import (
     Response,
     Write,
 )
-from kvstore.state.put_batch import split_entry
+from kvstore.state.transactions.put_batch import split_entry
 
 _TARGETS: Final = {
     "value": Compare.VALUE,

@@ -31,7 +31,7 @@ from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action
-from kvstore.state.auth import ROOT
+from kvstore.state.auth.access_control import ROOT
 from kvstore.state.results import Result
 
 LOCK_NAME: Final = b"lock"

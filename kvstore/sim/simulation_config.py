@@ -24,7 +24,7 @@ from kvstore.sim.faults import (
     draw_plan,
 )
 from kvstore.sim.world import WorldConfig
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 
 # The probability that a run has each optional feature or group of faults.
 _BOUNDED_DRIFT_CHANCE: Final = 0.25

@@ -36,7 +36,7 @@ from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.workloads.clients import Client, ClientContext, ClientLink
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.leases import TICK_MS, lifetime_ms
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 
 _SCRIPTED_FAULT_ID: Final = 0
 """Identifies the link cuts that a scenario makes. The faults of a plan have positive ids."""

@@ -22,10 +22,10 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
+from kvstore.state.limits.quota import added_bytes, puts_bytes
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.space import added_bytes, puts_bytes
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"

@@ -29,14 +29,14 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.alarms import AlarmTable
-from kvstore.state.auth import AccessDenied, Auth
-from kvstore.state.cost_budget import CostBudget
+from kvstore.state.auth.access_control import AccessDenied, Auth
 from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.cost_budget import CostBudget
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.mvcc.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamper
 from kvstore.state.operations.increment import execute_increment
-from kvstore.state.put_batch import split_entry
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (
     CommandResult,
@@ -49,8 +49,8 @@ from kvstore.state.results import (
 )
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
 from kvstore.state.retry_sessions import RetrySessions
-from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamper
-from kvstore.state.txn import (
+from kvstore.state.transactions.put_batch import split_entry
+from kvstore.state.transactions.txn import (
     check_key_exists_if_required,
     check_put_lease,
     execute_delete_range,
@@ -59,7 +59,7 @@ from kvstore.state.txn import (
     execute_txn,
     plan_txn,
 )
-from kvstore.state.validation import check_delete_range, check_put, check_txn
+from kvstore.state.transactions.validation import check_delete_range, check_put, check_txn
 
 
 def decode_batch(data: bytes) -> CommandBatch:

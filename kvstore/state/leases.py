@@ -23,7 +23,7 @@ from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.resumable import Resumable
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 TTL_MIN_S: Final = 2
 """etcd's default minimum. A shorter lease would not survive a leader election."""

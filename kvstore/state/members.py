@@ -9,7 +9,7 @@ from kvproto.command_pb2 import PublishMember
 from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import MEMBERS, META, read_meta_value
 from kvstore.state.results import MemberPublished
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 MEMBER_SET_ROW = "member_set"
 """Name of the `meta` row that holds the `MemberSet`. It is absent until the membership first changes."""

@@ -16,15 +16,15 @@ from typing import TypeVar
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse, TxnResponse
 
 from kvstore.state.alarms import Alarms, AlarmTable
-from kvstore.state.auth import Auth
-from kvstore.state.cost_budget import CostBudget
+from kvstore.state.auth.access_control import Auth
+from kvstore.state.auth.footprint import Footprint
 from kvstore.state.database.connection import PAGE_BYTES, Database
 from kvstore.state.database.schema import BUMPED_TO_ROW, GC_RESUME_ROW, installed_snapshot_end, read_progress
 from kvstore.state.database.tables import CONFIGURATIONS, read_meta_value
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, ReadInterruptedBySnapshot, RequestRejected, StateCorrupt
-from kvstore.state.footprint import Footprint
 from kvstore.state.leases import LeaseClock, Leases, LeaseTable
-from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
+from kvstore.state.limits.cost_budget import CostBudget
+from kvstore.state.limits.state_limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberTable
 from kvstore.state.mvcc.garbage_collection import GarbageCollector, ScatteredWrites
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
@@ -33,14 +33,14 @@ from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
+from kvstore.state.mvcc.stamps import Stamp, Stamper, Stamps
 from kvstore.state.resumable import Resumable, finish
 from kvstore.state.retry_sessions import RetrySessions
-from kvstore.state.stamps import Stamp, Stamper, Stamps
-from kvstore.state.state_hash import StateHash
-from kvstore.state.timeline import Timeline
-from kvstore.state.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
-from kvstore.state.unlogged import load_unlogged
-from kvstore.state.validation import ParsedTxn, check_range
+from kvstore.state.slots.state_hash import StateHash
+from kvstore.state.slots.timeline import Timeline
+from kvstore.state.slots.unlogged import load_unlogged
+from kvstore.state.transactions.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
+from kvstore.state.transactions.validation import ParsedTxn, check_range
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
 _PARSED_BYTES_MAX = 2048

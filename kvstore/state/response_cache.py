@@ -26,7 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.state.errors import LimitExceeded, NoSpace
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
+from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.results import (
     CommandResult,
     LeasesExpired,

@@ -16,14 +16,14 @@ therefore happens at the first start, in `bump_revision_after_restore`.
 
 import sqlite3
 
-from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
+from kvstore.state.auth.access_control import AUTH_TOKEN_ROWS_GLOB
 from kvstore.state.database.schema import BUMP_PENDING_ROW, clear_installed_snapshot_mark, read_progress, write_progress
 from kvstore.state.database.tables import META, RESPONSES, read_meta_value
 from kvstore.state.leases import restart_leases
 from kvstore.state.members import MEMBER_SET_ROW
 from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX, TRANSIENT_ROW_PREFIX
+from kvstore.state.slots.unlogged import UNLOGGED_ROWS_GLOB
 from kvstore.state.store import Store
-from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 
 # Names of rows in the `meta` table.
 _RESTORED_FROM = "restored_from"  # holds the description of the backup

@@ -31,10 +31,10 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.tables import META, RESPONSES, RETRY_SESSIONS, delete_meta_value, read_meta_value
 from kvstore.state.errors import ResponseEvicted, RetrySessionExpired, SequenceInvalid, StateCorrupt
-from kvstore.state.limits import (
+from kvstore.state.limits.cost_budget import CostBudget
+from kvstore.state.limits.state_limits import (
     ITEM_OVERHEAD_BYTES,
     RESPONSE_BYTES_MAX,
     RESPONSE_CACHE_BYTES_MAX,
@@ -54,7 +54,7 @@ from kvstore.state.results import (
     RetrySessionOpened,
     RetrySessionsExpired,
 )
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
 """Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session."""

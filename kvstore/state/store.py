@@ -25,7 +25,7 @@ Each change of a key is a row of the table `revisions`. A row is deleted in four
 3. *Garbage collection deletes the row* (`collect_garbage`), on each node at its own pace. Collection waits for reads
    that still need the row (`pin`). If possible, it also waits while a snapshot is sent (`pause_garbage_collection`).
    Clients can speed up collection with a physical compaction or a defragmentation. Nothing is collected within a slot,
-   unless a command has to skip very many compacted tombstones (`kvstore.state.cost_budget`).
+   unless a command has to skip very many compacted tombstones (`kvstore.state.limits.cost_budget`).
 4. *A commit makes the deletion final.* That is the next `commit_to_sqlite` or, if all slots are committed, a commit by
    `collect_garbage` itself. Until then other connections see the row, and a crash brings the row back to be collected
    again. A power loss can bring the row back until the next checkpoint.
@@ -44,7 +44,7 @@ from kvproto.command_pb2 import AuthCommand, CommandBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, KeyValue
 
 from kvstore.state.apply import Executor
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.database.checkpointer import Checkpointer
 from kvstore.state.database.connection import Database
 from kvstore.state.database.schema import (
@@ -57,15 +57,15 @@ from kvstore.state.database.schema import (
 )
 from kvstore.state.database.tables import CONFIGURATIONS, META, delete_meta_value
 from kvstore.state.errors import UnknownCommand, translate_open_error
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.members import MemberSet
 from kvstore.state.mvcc.garbage_collection import ScatteredWrites
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.mvcc.stamps import IMPORT, RESTORE
 from kvstore.state.reader import StoreReader
 from kvstore.state.results import Result
 from kvstore.state.resumable import STEP_WORK_MIN, Resumable, finish
-from kvstore.state.stamps import IMPORT, RESTORE
-from kvstore.state.unlogged import NOTHING_UNLOGGED, Unlogged, save_unlogged
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED, Unlogged, save_unlogged
 from kvstore.system.timing import StageTimers
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 

@@ -18,8 +18,8 @@ from kvstore.admin.object_store import Location, StorageRefused, Version, tempor
 from kvstore.admin.restore import write_backup
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.state.database.connection import open_state
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import put
 
 

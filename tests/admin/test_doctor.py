@@ -78,7 +78,7 @@ def test_state_hashes_of_different_slots_are_not_compared():
 
 @pytest.mark.slow
 def test_diverged_node_of_a_quiet_cluster_is_found_and_the_remedy_works(tmp_path):
-    fault = "from kvstore.state.state_hash import StateHash\nStateHash.add_time = lambda *_: None\n"
+    fault = "from kvstore.state.slots.state_hash import StateHash\nStateHash.add_time = lambda *_: None\n"
     (tmp_path / "sitecustomize.py").write_text(fault)
     with run_cluster(tmp_path / "cluster") as cluster:
 

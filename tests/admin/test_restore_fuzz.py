@@ -16,8 +16,8 @@ from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind, open_frame
 from kvstore.state.database import schema
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import META
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.fuzzing import mutate
 from tests.seeds import seeds
 from tests.state.accounts import enable_auth

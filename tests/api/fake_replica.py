@@ -19,8 +19,8 @@ from kvstore.api.method import Handler
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 CLUSTER_ID = 0xC1

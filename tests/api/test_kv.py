@@ -11,7 +11,7 @@ from kvproto.status import Code
 from kvstore.api import Context
 from kvstore.api.backend import NodeLimits
 from kvstore.api.kv import KvService
-from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, kv_handler
 from tests.api.helpers import api_error
 from tests.state.helpers import compact, delete, get, put, txn

@@ -32,7 +32,7 @@ from kvstore.api import Context, Method, all_methods
 from kvstore.api.frontend import Frontend
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.net.http2 import frames
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry, get, grant, put, txn, txn_is_readonly

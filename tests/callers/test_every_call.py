@@ -25,7 +25,7 @@ from benchmarks.isolation.inputs import GZIP
 from kvstore.callers.accounts import TURN_S
 from kvstore.net.listener import CONNECTION_BYTES
 from kvstore.server.memory import process_memory
-from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 from tests.callers.every_call import CASES, CHEAP_HASHER, OPEN_WINDOWS, RESET_FIRST_CALL, USER, Case, Node, send
 from tests.e2e.measured_server import memory_bytes
 from tests.state.helpers import put, txn

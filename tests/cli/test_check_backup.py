@@ -17,8 +17,8 @@ from kvstore.cli.admin import cli
 from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind
 from kvstore.recovery.replica import open_log
 from kvstore.state.database.connection import open_state
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system import platform
 from tests.state.helpers import put
 

@@ -140,5 +140,5 @@ async def test_lock_does_not_pay_for_the_deleted_keys_of_earlier_holders(virtual
         for start in range(0, 1000, 100):
             await client.txn().then(*(Put(f"door/{start + number}", "") for number in range(100))).commit()
         await client.delete("door/", prefix=True)
-        monkeypatch.setattr("kvstore.state.cost_budget._POINTS_MAX", 500)  # passing a deleted key costs one
+        monkeypatch.setattr("kvstore.state.limits.cost_budget._POINTS_MAX", 500)  # passing a deleted key costs one
         assert [await client.lock("door").acquire(blocking=False) for _ in range(2)] == [True, False]

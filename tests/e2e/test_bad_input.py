@@ -15,7 +15,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.peers.transport.handshake import PROTOCOL_VERSION
-from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, get_value, read_output
 from tests.state.helpers import get, put, txn

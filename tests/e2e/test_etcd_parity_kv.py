@@ -14,7 +14,7 @@ import pytest
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.state.intervals import interval
+from kvstore.state.transactions.intervals import interval
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
 from tests.seeds import fresh

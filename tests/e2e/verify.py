@@ -25,8 +25,8 @@ from kvstore.sim.linearizability.history import Failed, Operation, Unknown
 from kvstore.sim.linearizability.model import CompareAndSwap, Delete, Put, Response
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.processes import wait_until
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, connect, retry, status_of

@@ -14,8 +14,8 @@ from kvstore.api.session import SessionService
 from kvstore.api.watch.hub import WatchStream
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import Executor
-from kvstore.state.auth import Auth
-from kvstore.state.permissions import KeySet, Permissions, flatten_txn
+from kvstore.state.auth.access_control import Auth
+from kvstore.state.auth.permissions import KeySet, Permissions, flatten_txn
 from tests.mutants.mutant import Edit, Mutant
 
 _PARTITION_TEST: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"

@@ -14,7 +14,7 @@ from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.transport import PeerTransport
-from kvstore.state.timeline import Timeline
+from kvstore.state.slots.timeline import Timeline
 from tests.mutants.mutant import Edit, Mutant
 
 _DIVERGENCE: Final = "tests/sim/test_divergence.py"

@@ -21,7 +21,7 @@ from kvstore.state.leases import LeaseClock, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations import increment
 from kvstore.state.operations.lease_grant import LeaseGrantRules
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.write_set import WriteSet
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/replica/requests/test_leases.py"

@@ -17,16 +17,16 @@ from kvstore.replica.requests.linearizable_reads import LinearizableReads
 from kvstore.replica.requests.router import Router
 from kvstore.replica.requests.write_queue import WriteQueue
 from kvstore.replica.requests.writes import Proposals, WritePipeline
-from kvstore.state import txn
 from kvstore.state.apply import Executor
-from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.connection import Database
+from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.mvcc.history_table import check_row_count
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.retry_sessions import RetrySessions
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.store import Store
+from kvstore.state.transactions import txn
 from tests.mutants.mutant import Edit, Mutant
 
 _ORDER_CHECK: Final = "slot == self.applied_end"
@@ -338,7 +338,7 @@ MUTANTS: Final = (
         # Each key that a command scans counts toward its work limit. Compacted tombstones (version 0) must not count,
         # because each replica removes them at a different time.
         Edit(CostBudget._charge_index, "version or revision >= compacted", "True"),
-        test="tests/state/test_cost_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
+        test="tests/state/limits/test_cost_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),
     Mutant(
         "gives a delete and the next write the same revision",

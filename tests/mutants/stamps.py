@@ -4,11 +4,11 @@ from typing import Final
 
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.storage.maintainer import Maintainer
-from kvstore.state.stamps import Stamper
+from kvstore.state.mvcc.stamps import Stamper
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
-_STATE: Final = "tests/state/test_stamps.py"
+_STATE: Final = "tests/state/mvcc/test_stamps.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -8,12 +8,12 @@ from typing import Final
 from kvstore.admin import archive
 from kvstore.state.alarms import AlarmTable
 from kvstore.state.apply import Executor
-from kvstore.state.auth import Auth
+from kvstore.state.auth.access_control import Auth
 from kvstore.state.leases import Leases, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndexLoader
+from kvstore.state.mvcc.stamps import Stamper
 from kvstore.state.operations.increment import IncrementRules
 from kvstore.state.retry_sessions import RetrySessions
-from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 

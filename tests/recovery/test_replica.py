@@ -30,8 +30,8 @@ from kvstore.replica.replica import Replica
 from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
 from tests.state.helpers import put, run_in_one_slot

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.acceptor_log.records import decode_value
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from tests.state.differential.replicas import SMALL_LIMITS, Replica
 
 

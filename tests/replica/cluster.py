@@ -50,7 +50,7 @@ from kvstore.sim.engine.process import NodeSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.events import Trace
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection, Result
 from tests.scripted import Packet, ScriptedCluster
 

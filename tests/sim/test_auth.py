@@ -11,7 +11,7 @@ from kvproto.command_pb2 import AuthCommand, Entry
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.sim import Simulation, SimulationConfig, World
-from kvstore.state.auth import ANONYMOUS
+from kvstore.state.auth.access_control import ANONYMOUS
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
 from tests.seeds import seeds
 from tests.sim.helpers import any_follower, start_world, wait, wait_for_election, wait_until_caught_up

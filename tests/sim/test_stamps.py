@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.sim.world import START_TIME_S
-from kvstore.state.auth import ANONYMOUS
+from kvstore.state.auth.access_control import ANONYMOUS
 from kvstore.state.resumable import finish
 from tests.sim.helpers import start_world, wait_for_election, wait_until_caught_up, write
 

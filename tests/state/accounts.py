@@ -2,7 +2,7 @@
 
 from kvproto.command_pb2 import AuthCommand, Entry
 
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 
 
 def auth_entry(**change) -> Entry:

@@ -17,14 +17,14 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
+from kvstore.state.auth.footprint import Footprint
 from kvstore.state.database.verification import Verification
-from kvstore.state.footprint import Footprint
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import LeasesExpired, Rejection
 from kvstore.state.resumable import finish
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
-from kvstore.state.validation import check_txn
+from kvstore.state.transactions.validation import check_txn
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}

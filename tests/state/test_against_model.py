@@ -23,8 +23,8 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.errors import RequestRejected
 from kvstore.state.mvcc import history_table, key_index, keyspace
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -174,7 +174,7 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commi
         # A read at an old revision jumps back through a key's history by up to this many rows at a time.
         patch.setattr(keyspace, "KEY_CHANGES_PER_SKIP_LINK", 2)
         # A write of at least this many rows builds them all together instead of one by one.
-        patch.setattr("kvstore.state.txn.BULK_ROWS_MIN", 1)
+        patch.setattr("kvstore.state.transactions.txn.BULK_ROWS_MIN", 1)
         patch.setattr(keyspace, "BULK_ROWS_MIN", 1)
         store, model, slots = run_on_both(
             requests, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)

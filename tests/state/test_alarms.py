@@ -9,9 +9,9 @@ import pytest
 from kvproto.command_pb2 import DiskAlarm, Entry, OpenRetrySession, PublishMember, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, AlarmResponse, ResponseHeader
 
-from kvstore.state.put_batch import split_result
 from kvstore.state.results import PutBatchResult, Rejection
 from kvstore.state.store import Store
+from kvstore.state.transactions.put_batch import split_result
 from tests.state.helpers import (
     apply_batches,
     batch,

@@ -13,13 +13,13 @@ import pytest
 from kvproto.command_pb2 import AuthCommand, Entry, Increment, OpenRetrySession, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
 
-from kvstore.state import auth
+from kvstore.state.auth import access_control as auth
+from kvstore.state.auth.permissions import KeySet
 from kvstore.state.errors import StateCorrupt, UnknownCommand
-from kvstore.state.intervals import interval
-from kvstore.state.permissions import KeySet
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.results import Rejection
 from kvstore.state.store import Store
+from kvstore.state.transactions.intervals import interval
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, enable_auth, permit
 from tests.state.helpers import (
     apply_batches,

@@ -12,9 +12,9 @@ from kvproto.etcd.rpc_pb2 import (
     RangeRequest,
 )
 
-from kvstore.state.permissions import Permissions
+from kvstore.state.auth.permissions import Permissions
 from kvstore.state.results import Rejection
-from kvstore.state.unlogged import NOTHING_UNLOGGED
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import batch, crash_and_reopen, delete, footprint, get, grant, put, run, txn, verify
 
 

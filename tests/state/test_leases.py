@@ -17,8 +17,8 @@ from kvproto.etcd.rpc_pb2 import (
     ResponseHeader,
 )
 
+from kvstore.state.auth.permissions import Permissions
 from kvstore.state.leases import Lease, restart_leases
-from kvstore.state.permissions import Permissions
 from kvstore.state.results import LeasesExpired, Rejection
 from tests.state.helpers import (
     apply_batches,

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Phase, Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import batch, compact, delete, entry, get, put, run, run_in_one_slot, verify
 
 CALLS: dict[str, Callable[[Store, Path], object]] = {

@@ -8,8 +8,8 @@ from kvproto.command_pb2 import OpenRetrySession, PutBatch
 
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
+from kvstore.state.slots.unlogged import Unlogged, load_unlogged, save_unlogged
 from kvstore.state.store import Store
-from kvstore.state.unlogged import Unlogged, load_unlogged, save_unlogged
 from tests.state.helpers import collect_garbage, compact, delete, get, new_store, put, run, run_in_one_slot, verify
 
 NOW_MS = 1_800_000_000_000

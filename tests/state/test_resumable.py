@@ -10,8 +10,8 @@ import pytest
 from kvproto.command_pb2 import UpdateLeases
 from kvproto.etcd.rpc_pb2 import Compare
 
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,

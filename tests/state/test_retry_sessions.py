@@ -13,10 +13,10 @@ import pytest
 from kvproto.command_pb2 import ExpireRetrySessions, OpenRetrySession
 from kvproto.status import Code
 
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection, RetrySessionsExpired
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,

@@ -17,10 +17,10 @@ from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.database.tables import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull, UnknownCommand
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import MemberPublished
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import (
     apply_batches,

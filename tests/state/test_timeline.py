@@ -5,7 +5,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.state import timeline
+from kvstore.state.slots import timeline
 from kvstore.state.store import Store
 from tests.state.helpers import apply_batches, crash_and_reopen, new_store
 

@@ -1,7 +1,7 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
 `kvstore.api.registry` wraps each method with `AuthInterceptor.protect`. The wrapper sets `Context.principal`, the
-number that stands for the caller (see `kvstore.state.auth`). It also sets `Context.policy`, which
+number that stands for the caller (see `kvstore.state.auth.access_control`). It also sets `Context.policy`, which
 `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are not checked here. They are
 checked before a handler looks at any data, and again against the state that the handler reads or changes.
 
@@ -33,7 +33,7 @@ from kvstore.api.method import Context, Method, Policy
 from kvstore.api.metrics import UNARY_PATHS
 from kvstore.api.request import Request
 from kvstore.callers import Account
-from kvstore.state.auth import (
+from kvstore.state.auth.access_control import (
     ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
     INTERNAL_PRINCIPAL,

@@ -17,7 +17,7 @@ from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.passwords import hash_password
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError
-from kvstore.state.auth import INTERNAL_PRINCIPAL, ROOT
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL, ROOT
 
 logger = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from kvstore.api.base import ResponseT
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
-from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
+from kvstore.state.auth.access_control import ROOT, Auth, AuthRejected, InvalidToken, User
+from kvstore.state.auth.permissions import ROOT_GRANT
 from kvstore.state.errors import RequestTooLarge
-from kvstore.state.permissions import ROOT_GRANT
 
 REQUEST_BYTES_MAX: Final = 16 << 10  # for logins, and for changes to users and roles
 

@@ -28,7 +28,7 @@ from kvstore.callers import Account, drop_tracebacks
 from kvstore.net.http2 import CallRejected, Compressed, RequestHeaders
 from kvstore.net.unix import host_and_port
 from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
-from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
 
 logger = logging.getLogger(__name__)
 

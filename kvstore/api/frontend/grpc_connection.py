@@ -40,7 +40,7 @@ from kvstore.net.http2 import (
     ServerConnection,
     UnaryCallReceived,
 )
-from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 
 STALL_CHECK_S: Final = 30.0
 """The interval between stall checks.

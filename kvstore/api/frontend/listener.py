@@ -29,7 +29,7 @@ from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
 from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 
 # The time for a connection's first bytes. It is long, because a client that opens thousands of connections at once is
 # slow to use them.

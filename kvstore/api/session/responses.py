@@ -13,9 +13,9 @@ from kvproto.session_pb2 import Error, ReadResponse, ServerBatch, WriteResponse
 
 from kvstore.callers import Account, Reservation
 from kvstore.state.errors import ResponseDropped
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
-from kvstore.state.put_batch import split_result
+from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.results import PutBatchResult, Rejection, Result
+from kvstore.state.transactions.put_batch import split_result
 from kvstore.system.varint import field_prefix
 
 UNSENT_READ_BYTES_MAX: Final = 8 << 20

@@ -32,10 +32,10 @@ from kvstore.api.request import MeasuredWrite, Outcome, Request
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import Reservation, Ticket, write_units
-from kvstore.state.auth import PermissionDenied
-from kvstore.state.put_batch import count_requests, split_entry, split_result
+from kvstore.state.auth.access_control import PermissionDenied
 from kvstore.state.results import PutBatchResult, Rejection, Result
 from kvstore.state.retry_sessions import result_query
+from kvstore.state.transactions.put_batch import count_requests, split_entry, split_result
 
 # Limits on one stream's unanswered requests, and on the total size of its unanswered writes.
 IN_FLIGHT_REQUESTS_MAX: Final = 4096

@@ -14,9 +14,9 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.api.backend import StateBackend
-from kvstore.state.intervals import Interval
 from kvstore.state.mvcc.encoding import as_prev_kv
 from kvstore.state.mvcc.history_table import Change
+from kvstore.state.transactions.intervals import Interval
 from kvstore.system.varint import varint
 
 _EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events

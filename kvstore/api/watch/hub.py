@@ -53,13 +53,13 @@ from kvstore.api.backend import StateBackend
 from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, WatchLimits, encode_event
 from kvstore.api.watch.intervals import IntervalTree, is_one_key
 from kvstore.callers import UNMETERED, Account
+from kvstore.state.auth.permissions import KeySet
 from kvstore.state.errors import Compacted
-from kvstore.state.intervals import Interval, interval
-from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.history_table import Change
-from kvstore.state.permissions import KeySet
 from kvstore.state.reader import StoreReader
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
+from kvstore.state.transactions.intervals import Interval, interval
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value

@@ -10,7 +10,7 @@ Insertion and removal take O(log n) expected time, and a lookup takes O(log n) p
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 
-from kvstore.state.intervals import Interval
+from kvstore.state.transactions.intervals import Interval
 
 T = TypeVar("T")
 

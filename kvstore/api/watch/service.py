@@ -20,7 +20,7 @@ from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.api.watch.hub import WatchHub
 from kvstore.callers import UNMETERED, Reservation, drop_tracebacks
-from kvstore.state.auth import AccessDenied, PermissionDenied
+from kvstore.state.auth.access_control import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
 _DENIED_REASON: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason

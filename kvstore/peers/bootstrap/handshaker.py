@@ -12,7 +12,7 @@ from kvstore.paxos.types import AcceptorId
 from kvstore.peers.transport.handshake import Channel, Handshake, HandshakeContext, HandshakeRejection, verify_handshake
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.state.reader import StoreReader
-from kvstore.state.timeline import Run, TimelineTail
+from kvstore.state.slots.timeline import Run, TimelineTail
 
 
 class LogHandshaker:

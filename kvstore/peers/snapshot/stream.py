@@ -29,11 +29,11 @@ from zlib import crc32
 from kvstore.state.database.schema import create_or_validate, read_progress, write_fingerprint
 from kvstore.state.database.verification import Verification, verify_history_from
 from kvstore.state.errors import StateCorrupt, translate_open_error
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.mvcc.history_table import check_row_count, check_rows, expected_row_count
 from kvstore.state.mvcc.key_index import KeyIndex, KeyIndexLoader
+from kvstore.state.slots.unlogged import UNLOGGED_ROWS_GLOB
 from kvstore.state.store import Phase, StoreMaintainer
-from kvstore.state.unlogged import UNLOGGED_ROWS_GLOB
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
 FRAME_ROWS_MAX: Final = 8192
@@ -190,7 +190,7 @@ def _read_frames(
 def _copy_tables(source: sqlite3.Connection) -> bytes:
     """Return the payload of the `tables` frame: the schema and the rows of all tables except the history.
 
-    The records that are local to this node (`kvstore.state.unlogged`) are left out. The newest history row is included,
+    The records that are local to this node (`kvstore.state.slots.unlogged`) are left out. The newest history row is included,
     so that the stored counters can be checked against it.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}

@@ -22,7 +22,7 @@ from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
 from kvstore.replica.membership.changes import check_version, format_nodes
-from kvstore.state.timeline import TAIL_RUNS_MAX, Run, TimelineTail
+from kvstore.state.slots.timeline import TAIL_RUNS_MAX, Run, TimelineTail
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION

@@ -31,7 +31,7 @@ from kvstore.peers.transport.link import OutboundQueue, PeerLink
 from kvstore.peers.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.peers.transport.listener import PeerListener
 from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError, fetch_snapshot
-from kvstore.state.timeline import Run
+from kvstore.state.slots.timeline import Run
 
 logger = logging.getLogger(__name__)
 
@@ -249,7 +249,7 @@ class PeerTransport:
     def on_applied(self) -> None:
         """Compare timelines with the peers again if the slots just applied have started a new run.
 
-        A timeline consists of *runs* of consecutive slots (see `kvstore.state.timeline`), and two timelines can diverge
+        A timeline consists of *runs* of consecutive slots (see `kvstore.state.slots.timeline`), and two timelines can diverge
         only where a run starts. Call this before any client sees the applied slots. The next frame to each peer carries
         a fresh handshake, so the peers compare too before they act on this node's next message.
         """

@@ -1,4 +1,4 @@
-"""The wall-clock time that a leader writes into its batches, for `kvstore.state.stamps`.
+"""The wall-clock time that a leader writes into its batches, for `kvstore.state.mvcc.stamps`.
 
 The *cluster's time* is the latest time that a majority of the voters' clocks have reached. If three clocks show 10:00,
 10:01 and 17:00, the cluster's time is 10:01. A minority with wrong clocks, even if it includes the leader, can

@@ -13,7 +13,7 @@ from typing import Final
 from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.paxos.types import AcceptorId
-from kvstore.state.put_batch import count_requests
+from kvstore.state.transactions.put_batch import count_requests
 
 # A small batch stops waiting for more writes this long after the previous batch. A busy cluster in one region takes its
 # batches sooner anyway.

@@ -31,8 +31,8 @@ from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward,
 from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.quota import Quota
-from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
+from kvstore.state.transactions.put_batch import count_requests
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 

@@ -19,7 +19,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.types import AcceptorId, Slot, node_id_of
 from kvstore.replica.messages import StateDigest
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.reader import StoreReader
 

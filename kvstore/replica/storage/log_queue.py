@@ -2,7 +2,7 @@
 
 One sync runs at a time, outside the node's loop. Records that arrive during a sync stay in memory, and share the next
 sync. The node goes on deciding and applying slots with its peers' votes, so a stalled disk holds up only its own
-promises and votes, until the queue is full. `kvstore.state.unlogged` says how the applied slots survive a crash
+promises and votes, until the queue is full. `kvstore.state.slots.unlogged` says how the applied slots survive a crash
 meanwhile.
 """
 
@@ -16,7 +16,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
 from kvstore.paxos.types import Slot, WriteId
 from kvstore.replica.steps import AppendLog, MembershipChanged, ReadLog, Step, SyncLog, TruncateLog
-from kvstore.state.unlogged import Unlogged
+from kvstore.state.slots.unlogged import Unlogged
 
 _RECORD_OVERHEAD_BYTES: Final = 1024
 """Approximate memory of a record apart from its value, with the messages that wait for it."""

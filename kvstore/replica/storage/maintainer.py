@@ -27,7 +27,7 @@ from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.quota import Quota
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.store import WRITABLE_PHASES, Phase, StoreMaintainer
 
 

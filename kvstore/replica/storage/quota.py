@@ -28,11 +28,11 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
-from kvstore.state.auth import Auth
+from kvstore.state.auth.access_control import Auth
+from kvstore.state.limits.quota import added_bytes, drop_values
 from kvstore.state.mvcc.history_size import HistorySize
-from kvstore.state.put_batch import split_entry
-from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import StoreMaintainer
+from kvstore.state.transactions.put_batch import split_entry
 
 _AMPLE_ROOM_BYTES: Final = 256 << 20  # with this much room, batches carry no limit, which saves time
 # History may always take this share of a quota. Discarding so little would prevent an undo and free almost nothing.

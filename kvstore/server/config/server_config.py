@@ -30,7 +30,7 @@ from kvstore.server.config.addresses import DEFAULT_PEER, Address, advertised_ur
 from kvstore.server.config.peer_list import default_client_port, parse_peers, resolve_peers
 from kvstore.server.config.settings import ConfigError, pop_fields, setting
 from kvstore.server.monitoring.logs import LogFormat
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.safe_paths import open_unplanted
 
 __all__ = ["Address", "ConfigError", "ServerConfig"]

@@ -65,8 +65,8 @@ from kvstore.replica.steps import (
 )
 from kvstore.server.node.disk_thread import DiskThread
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.slots.timeline import RUNS_MAX
 from kvstore.state.store import Phase, StoreMaintainer
-from kvstore.state.timeline import RUNS_MAX
 from kvstore.system.failpoints import failpoint, with_failpoints
 from kvstore.system.platform import monotonic_clock
 

@@ -58,7 +58,7 @@ from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.config.settings import Remedy, StartError
 from kvstore.server.node.serving import StartStep
 from kvstore.server.tls import NodeTls
-from kvstore.state.auth import ACCESS_DENIED_MESSAGES
+from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES
 from kvstore.state.store import Store
 from kvstore.system.threads import run_in_own_thread
 

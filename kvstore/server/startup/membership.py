@@ -27,7 +27,7 @@ from kvstore.server.startup.ports import reporting_bind_errors
 from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor, cancel_and_wait
 from kvstore.server.tls import NodeTls
-from kvstore.state.auth import ROOT
+from kvstore.state.auth.access_control import ROOT
 from kvstore.state.reader import StoreReader
 from kvstore.state.restore import describe_restored_backup
 from kvstore.system.platform import boot_id, monotonic_clock

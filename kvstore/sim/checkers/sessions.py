@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from kvproto.command_pb2 import Entry, OpenRetrySession
 
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import CommandResult, Rejection, RetrySessionOpened, RetrySessionsExpired
 

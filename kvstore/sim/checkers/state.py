@@ -19,10 +19,10 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.events import MachineId
-from kvstore.state.limits import StateLimits
-from kvstore.state.put_batch import count_requests, split_result
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.response_cache import encode_result
 from kvstore.state.results import CommandResult, Rejection, Result, RetrySessionOpened
+from kvstore.state.transactions.put_batch import count_requests, split_result
 
 _EncodedResponse = tuple[str, int, bytes]  # the result of `encode_result`, which is only compared for equality
 _WriteId = tuple[int, int]  # (session, sequence)

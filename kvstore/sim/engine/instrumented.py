@@ -13,12 +13,12 @@ from kvstore.paxos.durability import RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import AcceptorId, Asker, PaxosConfig, Payload, ProposalId, ReadId, Slot, Value
 from kvstore.sim.engine.state_file import StateFile
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.members import MemberSet
 from kvstore.state.results import Result
 from kvstore.state.resumable import Resumable
+from kvstore.state.slots.unlogged import Unlogged
 from kvstore.state.store import Store
-from kvstore.state.unlogged import Unlogged
 
 
 class InstrumentedPaxos(Paxos):

@@ -64,7 +64,7 @@ from kvstore.sim.events import (
     TimerFired,
     Trace,
 )
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.store import Phase
 
 # The time from the arrival of an input to the iteration that handles it.

@@ -29,11 +29,11 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.scheduler import SimulatedEventLoop
 from kvstore.sim.events import Call, MachineId, Reply, grant_in
 from kvstore.sim.linearizability.history import Failed, Unknown
-from kvstore.state.auth import ANONYMOUS
+from kvstore.state.auth.access_control import ANONYMOUS
 from kvstore.state.errors import RequestRejected
-from kvstore.state.put_batch import split_result
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.store import StoreMaintainer
+from kvstore.state.transactions.put_batch import split_result
 
 T = TypeVar("T")
 

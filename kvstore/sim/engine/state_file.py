@@ -8,7 +8,7 @@ takes checkpoints at random and may revert to one of the latest two.
 import sqlite3
 from random import Random
 
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.store import Store
 
 _CHECKPOINTS_KEPT = 2

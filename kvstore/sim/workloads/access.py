@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import AuthStatusResponse
 from kvstore.sim.events import LOCK_NAME, Attempt
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
-from kvstore.state.auth import ROOT
+from kvstore.state.auth.access_control import ROOT
 from kvstore.state.results import Rejection
 
 USERS: Final = ("alice", "bob")

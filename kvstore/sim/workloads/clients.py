@@ -25,7 +25,7 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply, Trace
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
-from kvstore.state.auth import ROOT
+from kvstore.state.auth.access_control import ROOT
 from kvstore.state.results import Rejection, RetrySessionOpened
 
 KEY_PREFIX: Final = b"k/"

@@ -5,8 +5,8 @@
   `ttl_s` is negated for a lease that ends with its last key.
 - `retry_sessions`, `responses`: the clients' sequence numbers and cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
-- `authors`, `time_resets`: the names and time corrections for the stamps in `revisions` (`kvstore.state.stamps`).
-- `runs`: who proposed the applied slots, which peers compare (`kvstore.state.timeline`).
+- `authors`, `time_resets`: the names and time corrections for the stamps in `revisions` (`kvstore.state.mvcc.stamps`).
+- `runs`: who proposed the applied slots, which peers compare (`kvstore.state.slots.timeline`).
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
 - `meta`: the format version, the limits that all replicas must share (`StateLimits`), a schema fingerprint, users,
   roles and the hashes of tokens.
@@ -31,10 +31,10 @@ from kvstore.state.database.tables import (
     table_row_checksum,
 )
 from kvstore.state.errors import StateCorrupt, StateFormatError
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.mvcc.history_table import HISTORY_COLUMNS
-from kvstore.state.stamps import CAUSES
-from kvstore.state.state_hash import EMPTY_DIGEST
+from kvstore.state.mvcc.stamps import CAUSES
+from kvstore.state.slots.state_hash import EMPTY_DIGEST
 from kvstore.system.sqlite import APPLICATION_ID
 
 FORMAT_VERSION: Final = 11
@@ -202,7 +202,7 @@ def _create_views(connection: sqlite3.Connection) -> None:
         " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
 
-    # A row's time is capped by the next time reset, if any (see `kvstore.state.stamps`). A time of 0 is shown as NULL.
+    # A row's time is capped by the next time reset, if any (see `kvstore.state.mvcc.stamps`). A time of 0 is shown as NULL.
     reset_time_ms = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
     time_ms = f"nullif(min(time_ms, ifnull(({reset_time_ms}), time_ms)), 0)"
     connection.execute(

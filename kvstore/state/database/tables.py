@@ -103,9 +103,9 @@ LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "expires_at
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
-# See `kvstore.state.timeline`.
+# See `kvstore.state.slots.timeline`.
 RUNS: Final = ChecksummedTable("runs", {"first_slot": int, "proposer": str, "digest": bytes})
-# See `kvstore.state.stamps`. An author's row remains after the user has been deleted.
+# See `kvstore.state.mvcc.stamps`. An author's row remains after the user has been deleted.
 AUTHORS: Final = ChecksummedTable("authors", {"id": int, "name": str})
 TIME_RESETS: Final = ChecksummedTable("time_resets", {"revision": int, "time_ms": int})
 # `puts` holds the revisions that recent puts returned.

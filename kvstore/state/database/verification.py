@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.state.auth import read_auth_rows
+from kvstore.state.auth.access_control import read_auth_rows
 from kvstore.state.database.schema import read_progress
 from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES
 from kvstore.state.errors import StateCorrupt

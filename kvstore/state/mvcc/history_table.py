@@ -9,7 +9,7 @@ Each row has separate checksums, so that the key index can be loaded without rea
 
 - `header_checksum` is a CRC-32 of the packed header and the key, seeded with the row id.
 - `record_checksum` is the record's 64-bit XXH3, seeded with the row id. It also stands for the row in the state hash.
-- `stamp_checksum` covers the row's time and author (`kvstore.state.stamps`).
+- `stamp_checksum` covers the row's time and author (`kvstore.state.mvcc.stamps`).
 
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
@@ -29,7 +29,7 @@ from xxhash import xxh3_64_digest
 from kvstore.state.database.tables import META, read_meta_value
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.mvcc.encoding import value_of
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old revision jumps back at once
 

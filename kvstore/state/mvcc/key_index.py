@@ -22,8 +22,8 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from kvstore.state.intervals import Interval
 from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES, HistorySize
+from kvstore.state.transactions.intervals import Interval
 
 _KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""

@@ -19,13 +19,13 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import KeyValue
 
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
-from kvstore.state.intervals import Interval
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
 from kvstore.state.mvcc.history_table import KEY_CHANGES_PER_SKIP_LINK, ROW_HEADER, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
+from kvstore.state.transactions.intervals import Interval
 
 BULK_ROWS_MIN = 8
 """From this many rows on, it is faster to build them together, column by column, than one row at a time."""

@@ -19,12 +19,12 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.state.errors import LimitExceeded
-from kvstore.state.intervals import Interval, interval
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
+from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.transactions.intervals import Interval, interval
 
 _PAGE_ROWS = 1000  # the most keys that are examined in one step
 _PAGE_BYTES = 1 << 20  # the approximate size of one item of `RangeScan.parts`

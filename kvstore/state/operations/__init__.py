@@ -23,7 +23,7 @@ from kvproto.etcd.rpc_pb2 import RequestOp, ResponseOp
 
 from kvstore.state.operations.base import Extension
 
-_ETCD_OPERATIONS: Final = ("range", "put", "delete_range", "txn")  # see `kvstore.state.txn`
+_ETCD_OPERATIONS: Final = ("range", "put", "delete_range", "txn")  # see `kvstore.state.transactions.txn`
 
 
 def _load_rules() -> dict[str, Extension[Any, Any]]:

@@ -16,7 +16,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.write_set import WriteSet
 
 RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)

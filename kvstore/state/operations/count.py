@@ -8,9 +8,9 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
-from kvstore.state.intervals import interval
 from kvstore.state.operations.base import Access, Extension, NewRow
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.intervals import interval
+from kvstore.state.transactions.write_set import WriteSet
 
 
 class CountRules(Extension[RangeRequest, RangeResponse]):

@@ -13,7 +13,7 @@ from kvproto.etcd.rpc_pb2 import IncrementOp, IncrementResult
 from kvstore.state.errors import CounterOverflow, KeyNotProvided, NotAnInteger
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.operations.base import Access, Extension, NewRow
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.write_set import WriteSet
 
 _VALUES: Final = range(-(2**63), 2**63)  # the values that a counter can hold
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")

@@ -10,7 +10,7 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse
 
 from kvstore.state.errors import LeaseExists
 from kvstore.state.operations.base import Access, Extension, NewRow
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.write_set import WriteSet
 
 
 class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):

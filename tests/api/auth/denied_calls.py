@@ -30,7 +30,7 @@ from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.net.http2 import frames
-from kvstore.state.auth import ACCESS_DENIED_MESSAGES, INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
 from tests.api.auth.direct_client import FORGED_TOKENS
 from tests.api.auth.test_routes import ANY_USER

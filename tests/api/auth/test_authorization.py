@@ -14,7 +14,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.api import ApiError, Caller, Context
 from kvstore.api.auth.audit import AuditLog
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
 from tests.api.helpers import call_group
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit

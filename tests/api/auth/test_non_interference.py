@@ -26,7 +26,7 @@ from benchmarks.isolation import inputs
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.frontend.admission import identify_caller
 from kvstore.callers import Account, Scheduler
-from kvstore.state.auth import AccessDenied
+from kvstore.state.auth.access_control import AccessDenied
 from tests.api.auth.denied_calls import DENIED_CASES, KEYS, REWRITE_ALL, STRANGERS, RawClient, is_denial, write_as_node
 from tests.api.auth.helpers import secured_node
 from tests.callers.every_call import CASES, Case

@@ -11,7 +11,7 @@ from kvstore.api import Policy
 from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.console import console_responses
 from kvstore.api.frontend.gateway.probes import PUBLIC_PATHS
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.state.helpers import grant, put

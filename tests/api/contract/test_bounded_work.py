@@ -19,7 +19,7 @@ from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.json_codec import JSON_ITEMS_MAX
 from kvstore.api.frontend.item_count import is_repeated
 from kvstore.callers import Scheduler
-from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.varint import field_prefix
 from tests.api.auth.helpers import secured_node
 from tests.api.contract.ways import Ways

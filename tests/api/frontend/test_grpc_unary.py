@@ -17,7 +17,7 @@ from kvstore.api import ApiError
 from kvstore.api.frontend import Frontend
 from kvstore.api.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.net.http2.frames import ACK, PING, frame
-from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 from kvstore.system.varint import varint
 from tests.api.fake_replica import header
 from tests.api.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, fake_method, rpc_error, serve

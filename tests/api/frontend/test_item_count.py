@@ -6,7 +6,7 @@ from kvproto.etcd.rpc_pb2 import Compare, TxnRequest
 from kvproto.session_pb2 import ClientBatch, Read
 
 from kvstore.api.frontend.item_count import has_more_items
-from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 from tests.api.frontend.helpers import rpc_error, serve
 from tests.state.helpers import put, txn
 

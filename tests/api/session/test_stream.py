@@ -20,7 +20,7 @@ from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
 from kvstore.callers.write_window import WriteWindow
-from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.helpers import stream_of
 from tests.api.session.client import SessionClient, open_session, session_client

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.api.watch.intervals import IntervalTree
-from kvstore.state.intervals import Interval, interval
+from kvstore.state.transactions.intervals import Interval, interval
 
 keys = st.binary(max_size=2)
 spans = st.builds(interval, keys.filter(bool), keys)  # from an etcd request's `key` and `range_end`

@@ -98,7 +98,7 @@ def test_loop_through_a_follower_keeps_one_session_and_reads_open_none(monkeypat
 
 
 def test_killed_commands_evict_only_each_other(monkeypatch):
-    monkeypatch.setattr("kvstore.state.limits.StateLimits.transient_sessions_max", 3)
+    monkeypatch.setattr("kvstore.state.limits.state_limits.StateLimits.transient_sessions_max", 3)
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
         client.put("k", "0")
         (long_lived,) = sessions_of_clients(cluster)

@@ -71,7 +71,7 @@ async def test_client_learns_the_id_of_a_new_cluster(reworded, exactly_once):
 async def test_expensive_request_is_a_definite_rejection(reworded, monkeypatch, exactly_once, writes):
     client = reworded.client(exactly_once=exactly_once)
     await client.put("k", bytes(100_000))
-    monkeypatch.setattr("kvstore.state.cost_budget.READ_BYTES_MAX", 1000)
+    monkeypatch.setattr("kvstore.state.limits.cost_budget.READ_BYTES_MAX", 1000)
     with pytest.raises(TooExpensive, match="reworded"):
         await client.txn().then(*[Get("k", prefix=True)] * 100, *writes).commit()
 

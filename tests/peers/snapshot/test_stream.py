@@ -23,9 +23,9 @@ from kvstore.peers.snapshot.stream import (
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFormatError
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED, Unlogged, save_unlogged
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED, Unlogged, save_unlogged
 from tests.seeds import seeds
 from tests.state.helpers import collect_garbage, compact, delete, get, grant, put, revoke, run_in_one_slot
 

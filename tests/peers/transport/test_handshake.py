@@ -25,7 +25,7 @@ from kvstore.peers.transport.handshake import (
     verify_handshake,
 )
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
-from kvstore.state.timeline import Run, TimelineTail
+from kvstore.state.slots.timeline import Run, TimelineTail
 from tests.peers.transport.messages import ACCEPTOR_IDS, CONFIGURATIONS, HYPOTHESIS_SETTINGS
 from tests.peers.transport.peers import CLUSTER_ID, DIALER_ID, LISTENER_ID, STORAGE_IDS, make_handshake
 

@@ -22,8 +22,8 @@ from kvstore.replica.storage.disk_scheduler import DiskScheduler, GarbageCollect
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.replica.cluster import Cluster, put, replica_config
 from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen, dump, entry, get, new_store, run, txn
 from tests.state.helpers import put as put_request

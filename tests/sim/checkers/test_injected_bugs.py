@@ -10,7 +10,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.proposer import Proposer
 from kvstore.sim import InvariantViolation, Simulation
 from kvstore.state import apply as commands
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.store import Store
 
 

@@ -22,7 +22,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.model import Put, Range
 from kvstore.state.database.tables import RESPONSES, RETRY_SESSIONS
 from kvstore.state.errors import ResponseEvicted, RetrySessionExpired
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection, Result, RetrySessionOpened, RetrySessionsExpired
 from tests.sim.checkers.harness import NODE_1, NODE_2, NODES, CheckerHarness
 from tests.sim.helpers import read, send, start_world, wait, wait_for_election, write

@@ -9,7 +9,7 @@ import pytest
 from kvstore.state.database.schema import check_format, create_or_validate
 from kvstore.state.database.tables import AUTHORS, table_row_checksum
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 
 NEW_CHARACTERS = "\U0001fa77\u2ffc\U0001fae9\U0001faea"  # printable since Python 3.12, 3.13, 3.14 and 3.15
 

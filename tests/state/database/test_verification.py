@@ -11,8 +11,8 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest
 from kvstore.recovery.integrity import check_pages
 from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from kvstore.system.sqlite import find_page_error
 from tests.seeds import seeds
 from tests.state.helpers import (

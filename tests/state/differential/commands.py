@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import RequestOp
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Noop, Payload, Value, make_acceptor_id
-from kvstore.state.auth import ANONYMOUS, INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import ANONYMOUS, INTERNAL_PRINCIPAL
 from kvstore.state.store import Store
 from kvstore.system.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from tests.state.accounts import auth_entry, enable_auth

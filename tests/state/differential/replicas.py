@@ -23,10 +23,10 @@ from kvstore.peers.snapshot.stream import SnapshotReader, SnapshotWriter, open_f
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import PutBatchResult, Result
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.differential.commands import Generator
 from tests.state.helpers import collect_garbage, get, new_store, verify
 

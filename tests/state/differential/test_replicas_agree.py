@@ -11,7 +11,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection
 from tests.seeds import seeds
 from tests.state.differential.commands import Generator

@@ -4,11 +4,11 @@ from itertools import islice
 
 import pytest
 
-from kvstore.state.intervals import interval
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.operations import EXTENSIONS
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.intervals import interval
+from kvstore.state.transactions.write_set import WriteSet
 from tests.state.differential.commands import LARGE_VALUE_BYTES, Generator
 from tests.state.differential.replicas import Replica
 

@@ -7,8 +7,8 @@ import pytest
 
 from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES, HistorySize
 from kvstore.state.mvcc.key_index import KeyIndexLoader
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.seeds import seeds
 from tests.state.helpers import collect_garbage, compact, crash_and_reopen, delete, grant, new_store, put, run, txn
 

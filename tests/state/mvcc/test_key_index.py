@@ -97,7 +97,9 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
         return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
 
     in_bulk = write()
-    monkeypatch.setattr("kvstore.state.txn.SMALL_COMMAND_BYTES", 0)  # every transaction now runs operation by operation
+    monkeypatch.setattr(
+        "kvstore.state.transactions.txn.SMALL_COMMAND_BYTES", 0
+    )  # every transaction now runs operation by operation
     monkeypatch.setattr("kvstore.state.mvcc.keyspace.BULK_ROWS_MIN", 1000)  # fewer rows are written one by one
     assert write() == in_bulk
 

@@ -22,7 +22,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 from kvstore.api import ApiError, Context, Method
 from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, NoLeader, NotReady, Quarantined
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.state.auth import INTERNAL_PRINCIPAL
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""

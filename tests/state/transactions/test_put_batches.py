@@ -17,11 +17,11 @@ from kvproto.command_pb2 import Entry, OpenRetrySession, PutBatch
 from kvproto.status import Code
 
 from kvstore.state.database.schema import Progress, read_progress
-from kvstore.state.limits import StateLimits
-from kvstore.state.put_batch import count_requests, split_result
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.response_cache import PutRevisions
 from kvstore.state.results import PutBatchResult, Rejection
 from kvstore.state.store import Store
+from kvstore.state.transactions.put_batch import count_requests, split_result
 from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_in_one_slot, txn
 
 LIMITS = StateLimits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)

@@ -24,13 +24,13 @@ from kvproto.command_pb2 import AuthCommand, Entry, PutBatch, StoreToken
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
+from kvstore.state.auth.footprint import Footprint
+from kvstore.state.auth.permissions import UNRESTRICTED, Grant, Permissions, flatten_txn
 from kvstore.state.database.tables import AUTHORS, META, delete_meta_value
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
-from kvstore.state.footprint import Footprint
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten_txn
 from kvstore.state.resumable import Resumable
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 ANONYMOUS: Final = 0
 """The principal of a request without credentials."""

@@ -15,14 +15,15 @@ from kvproto.command_pb2 import OpenRetrySession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
 from kvproto.status import Code
 
-from kvstore.state import cost_budget, retry_sessions
+from kvstore.state import retry_sessions
 from kvstore.state.errors import LimitExceeded
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
+from kvstore.state.limits import cost_budget
+from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.mvcc import ranges
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import Rejection
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import (
     apply_batches,
     batch,

@@ -17,8 +17,7 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
-from kvstore.state.intervals import Interval, interval
-from kvstore.state.limits import (
+from kvstore.state.limits.state_limits import (
     ITEM_OVERHEAD_BYTES,
     READ_BYTES_MAX,
     READ_KEYS_MAX,
@@ -30,6 +29,7 @@ from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import STEP_WORK_MIN, Resumable
+from kvstore.state.transactions.intervals import Interval, interval
 
 # Reads are priced in *points*. Visiting an entry of the key index costs one point, which is the whole price of counting
 # a key or of skipping a deleted key.

@@ -25,10 +25,10 @@ from kvstore.state.errors import (
     UpgradePending,
     ValueProvided,
 )
-from kvstore.state.intervals import Interval, interval
-from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX, StateLimits
+from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX, StateLimits
 from kvstore.state.operations import EXTENSIONS
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.intervals import Interval, interval
+from kvstore.state.transactions.write_set import WriteSet
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
 _SORT_TARGETS = tuple(RangeRequest.SortTarget.values())

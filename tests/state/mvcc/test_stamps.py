@@ -6,13 +6,13 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, UpdateLeases
 from kvproto.etcd.rpc_pb2 import CompactionRequest, KeyValue
 
-from kvstore.state.auth import INTERNAL_PRINCIPAL, PermissionDenied
+from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL, PermissionDenied
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.mvcc.stamps import Stamp
 from kvstore.state.resumable import finish
-from kvstore.state.stamps import Stamp
-from kvstore.state.state_hash import EMPTY_DIGEST, StateHash
+from kvstore.state.slots.state_hash import EMPTY_DIGEST, StateHash
+from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
-from kvstore.state.unlogged import NOTHING_UNLOGGED
 from tests.seeds import seeds
 from tests.state.accounts import auth_entry, enable_auth
 from tests.state.helpers import (

@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import Compare
 
 from kvstore.state.operations import EXTENSIONS
-from kvstore.state.validation import ParsedTxn
+from kvstore.state.transactions.validation import ParsedTxn
 
 _CHEAP_READS_MAX: Final = 10  # this many values of the largest size fit into a response
 _VALUE: Final = Compare.VALUE  # cached, because looking up an enum value on a protobuf class is slow

@@ -3,7 +3,7 @@
 import pytest
 from kvproto.command_pb2 import PutBatch
 
-from kvstore.state.space import added_bytes, drop_values
+from kvstore.state.limits.quota import added_bytes, drop_values
 from tests.state.helpers import delete, entry, new_store, put, txn
 
 VALUE = b"a large value"

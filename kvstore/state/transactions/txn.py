@@ -27,10 +27,9 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.cost_budget import CostBudget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
-from kvstore.state.intervals import Interval, interval
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
+from kvstore.state.limits.cost_budget import CostBudget
+from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
@@ -39,8 +38,9 @@ from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
 from kvstore.state.results import EncodedTxnResponse
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
-from kvstore.state.validation import Operation, ParsedExtension, ParsedTxn, check_planned_writes
-from kvstore.state.write_set import WriteSet
+from kvstore.state.transactions.intervals import Interval, interval
+from kvstore.state.transactions.validation import Operation, ParsedExtension, ParsedTxn, check_planned_writes
+from kvstore.state.transactions.write_set import WriteSet
 
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128

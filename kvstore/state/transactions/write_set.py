@@ -1,14 +1,14 @@
 """The pending writes of a transaction's extensions (see `kvstore.state.operations`).
 
-Extensions add their writes to a `WriteSet` while `kvstore.state.txn` plans the transaction, which may still be
+Extensions add their writes to a `WriteSet` while `kvstore.state.transactions.txn` plans the transaction, which may still be
 rejected. The writes reach the key space only when the transaction is executed.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from kvstore.state.cost_budget import CostBudget
 from kvstore.state.errors import DuplicateKey
+from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 

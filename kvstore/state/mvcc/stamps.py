@@ -21,7 +21,7 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import Resumable
-from kvstore.state.state_hash import StateHash
+from kvstore.state.slots.state_hash import StateHash
 
 # An author is a user's id, or one of these values for a change that no user made. `CAUSES` has their display names.
 NO_AUTHOR: Final = 0

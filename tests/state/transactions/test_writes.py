@@ -6,7 +6,7 @@ from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 from kvproto.status import Code
 
 from kvstore.state.errors import UnknownCommand
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection
 from tests.state.helpers import (
     batch,

@@ -1,4 +1,4 @@
-"""Maps each request to the permissions that it needs. `kvstore.state.auth` applies these rules to users.
+"""Maps each request to the permissions that it needs. `kvstore.state.auth.access_control` applies these rules to users.
 
 The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
 permissions of its comparisons and of both branches. A write with `prev_kv` also needs read permission, because it
@@ -13,10 +13,10 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Increment
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.state.footprint import Footprint
-from kvstore.state.intervals import Interval, interval
+from kvstore.state.auth.footprint import Footprint
 from kvstore.state.operations import EXTENSIONS, increment
 from kvstore.state.operations.base import Access
+from kvstore.state.transactions.intervals import Interval, interval
 
 
 class Grant(NamedTuple):
@@ -94,7 +94,7 @@ class Permissions:
     def allows(self, request: Any) -> bool:
         """Return whether the keys in `request` are permitted. Request types not handled here need the root role.
 
-        Lease requests name no keys. `kvstore.state.auth` checks the keys that are attached to a lease.
+        Lease requests name no keys. `kvstore.state.auth.access_control` checks the keys that are attached to a lease.
         """
         if self.is_root:
             return True

@@ -1,0 +1,1 @@
+"""Puts, deletes and transactions: their validation and execution. Start with `txn`."""

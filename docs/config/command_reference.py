@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import click
-from kvclient.cli.commands import main as kv_client
+from kvclient.cli.program import main as kv_client
 
 from kvstore.cli import admin, cluster, etcd, server
 from kvstore.sim.cli.main import cli as kv_sim

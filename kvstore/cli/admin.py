@@ -28,7 +28,7 @@ from kvclient import Client, KvError, PermissionDenied
 from kvclient._connection.credentials import Credentials
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
-from kvclient.cli.credentials import CredentialOptions, credential_options
+from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 from prometheus_client import REGISTRY, MetricsHandler
 from rich.console import Console
 from rich.markup import escape

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 from kvclient.cli.common import OUTPUT_FORMATS
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.parsing.suggestions import SuggestingGroup
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table

@@ -4,7 +4,7 @@ from typing import Any, ClassVar
 
 import click
 from kvclient.cli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
-from kvclient.cli.sections import SectionedGroup
+from kvclient.cli.parsing.sections import SectionedGroup
 
 
 class NegativeResult(click.ClickException):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from kvclient import Client
-from kvclient.cli.credentials import CredentialOptions
+from kvclient.cli.parsing.credentials import CredentialOptions
 
 from kvstore.admin import check
 from kvstore.admin.restore import restore

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.commands import main as kv_client
+from kvclient.cli.program import main as kv_client
 
 import kvstore
 from kvstore.cli import admin, cluster, etcd, server

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from kvclient import AsyncClient
 from kvclient.api import maintenance
-from kvclient.cli.processes import run_command
+from kvclient.cli.processes.runner import run_command
 
 from tests.docs.pages import ROOT
 

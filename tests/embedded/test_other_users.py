@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.credentials import CredentialOptions
+from kvclient.cli.parsing.credentials import CredentialOptions
 
 import kvstore
 from kvstore.admin.object_store import Location, StorageRefused

@@ -14,7 +14,7 @@ import grpc
 import pytest
 from click.testing import CliRunner
 from kvclient import Client
-from kvclient.cli.commands import main as kv_client
+from kvclient.cli.program import main as kv_client
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 import kvstore

@@ -1,7 +1,7 @@
 """The `kv-client` command line.
 
-`commands` defines the top-level click group, and maps the other commands to their modules. `common` has the global
-settings and the error handling, and `render` formats the output.
+`program` defines the global options, and finds each command in `commands`. `common` has the settings and the error
+handling that all commands share. `files` and `formats` read and write the files of `import` and `export`.
 """
 
 import gc
@@ -11,8 +11,8 @@ def main() -> None:
     """Run `kv-client` as this process's program."""
     # The objects that imports create live until exit, so searching them for garbage would only cost time.
     gc.disable()
-    from kvclient.cli import commands  # noqa: PLC0415
+    from kvclient.cli import program  # noqa: PLC0415
 
     gc.freeze()
     gc.enable()
-    commands.main(prog_name="kv-client")
+    program.main(prog_name="kv-client")

@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass
 
 import pytest
-from kvclient.cli.commands import main
+from kvclient.cli.program import main
 
 from tests.waiting import WAIT_S
 

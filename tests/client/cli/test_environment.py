@@ -17,7 +17,9 @@ def variables(monkeypatch) -> dict[str, str]:
     """Collect the variables that `exec` sets, and keep it from replacing this process."""
     changed: dict[str, str] = {}
 
-    monkeypatch.setattr("kvclient.cli.environment.replace_process", lambda _command, added: changed.update(added))
+    monkeypatch.setattr(
+        "kvclient.cli.commands.environment.replace_process", lambda _command, added: changed.update(added)
+    )
     return changed
 
 

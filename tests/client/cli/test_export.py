@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from kvclient import Client, Put
 from kvclient.api import plan
-from kvclient.cli import formats, plans
+from kvclient.cli import formats
 from kvclient.cli.common import ExitCode, Settings
+from kvclient.cli.output import plans
 from kvclient.errors import Code, Unavailable
 
 from tests.client.cli.runner import CliRunner, error_line

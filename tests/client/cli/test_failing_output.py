@@ -6,8 +6,8 @@ import sys
 
 import pytest
 from kvclient import Client
-from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
+from kvclient.cli.program import main
 from kvclient.errors import Code, Unavailable
 from kvclient.types import Auth
 

@@ -207,7 +207,7 @@ def test_standby_retries_only_an_outage_after_it_has_queued(cli, monkeypatch):
 
     campaign = Election.campaign
     monkeypatch.setattr(Election, "campaign", campaign_after_failures)
-    monkeypatch.setattr("kvclient.cli.leases.restart_delay_s", lambda _rng: 0)
+    monkeypatch.setattr("kvclient.cli.commands.leases.restart_delay_s", lambda _rng: 0)
     cases = [
         ([], [LeaseLost, Unavailable, UnknownOutcome, LeaseLost], 7),
         ([], [Unavailable], ExitCode.FAILED),

@@ -5,8 +5,8 @@ import random
 
 import pytest
 from kvclient import Client
-from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
+from kvclient.cli.program import main
 from kvclient.model.keys import to_printable
 
 from tests.client.cli.runner import CliRunner

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 from kvclient import Client
-from kvclient.cli.commands import main
+from kvclient.cli.program import main
 
 from tests.cli.test_help import paths_of
 from tests.client.cli.runner import CliRunner, error_line

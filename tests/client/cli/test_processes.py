@@ -19,8 +19,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 from kvclient import Client
-from kvclient.cli import processes
 from kvclient.cli.common import ExitCode
+from kvclient.cli.processes import runner as processes
 
 from kvstore.net.ports import free_base_port
 from tests.client.cli import job, probe

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 from kvclient.api import plan
-from kvclient.cli.commands import main
 from kvclient.cli.common import ExitCode
-from kvclient.cli.credentials import CredentialOptions
+from kvclient.cli.parsing.credentials import CredentialOptions
+from kvclient.cli.program import main
 
 from tests.client.cli.runner import CliRunner
 from tests.waiting import WAIT_S

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from kvclient.cli.common import preview
 from kvclient.cli.formats.tree import FormatError
-from kvclient.cli.render import json_line, text_field
+from kvclient.cli.output.render import json_line, text_field
 
 # Ends the output of a failed export, so that an import rejects that output.
 INCOMPLETE_LINE: Final = b'{"error": "the export failed here, so it is incomplete"}\n'

@@ -1,6 +1,6 @@
 """The `kv-client lease`, `lock` and `elect` commands.
 
-`lock` and `elect` run the user's command through `kvclient.cli.processes`, which stops it if the lease is lost.
+`lock` and `elect` run the user's command through `kvclient.cli.processes.runner`, which stops it if the lease is lost.
 """
 
 import time
@@ -12,7 +12,6 @@ import click
 from kvclient._connection.backoff import restart_delay_s
 from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.blocking.recipes import Election, Lock
-from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
     COMMAND_ARGUMENT,
@@ -24,8 +23,9 @@ from kvclient.cli.common import (
     print_error,
     until_interrupted,
 )
-from kvclient.cli.processes import exit_like_command, interrupt_on_termination, run_while_held
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.output import render
+from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, run_while_held
 from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 

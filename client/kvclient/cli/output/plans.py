@@ -11,8 +11,8 @@ from typing import Any, Final, Self
 import click
 
 from kvclient.api.plan import Difference, Plan
-from kvclient.cli import render
 from kvclient.cli.common import ExitCode, fail, preview, print_error
+from kvclient.cli.output import render
 from kvclient.model.keys import to_printable
 from kvclient.model.results import KeyValue
 

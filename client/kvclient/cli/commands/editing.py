@@ -13,8 +13,8 @@ from typing import Final
 import click
 
 from kvclient.blocking.client import Client
-from kvclient.cli import render
 from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview, print_error
+from kvclient.cli.output import render
 from kvclient.model.results import KeyValue, RangeResult, TxnResult
 from kvclient.model.transaction import Compare, Get, Put
 

@@ -20,7 +20,7 @@ import click
 
 from kvclient.async_client import AsyncClient
 from kvclient.cli.common import ExitCode, Settings, fail
-from kvclient.cli.render import print_table, progress_bars
+from kvclient.cli.output.render import print_table, progress_bars
 from kvclient.errors import KvError
 from kvclient.model.transaction import Compare, Put
 

@@ -16,7 +16,6 @@ from kvclient._connection.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvclient._connection.retry import validate_timeout
 from kvclient.api.history import Moment
 from kvclient.blocking.api import Watch
-from kvclient.cli import denials, render, undo
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -43,10 +42,11 @@ from kvclient.cli.common import (
     to_folder,
     until_interrupted,
 )
-from kvclient.cli.credentials import CredentialOptions, credential_options
-from kvclient.cli.dispatch import LazyCommands
-from kvclient.cli.processes import interrupt_on_termination, run_command
-from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.output import denials, render, undo
+from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
+from kvclient.cli.parsing.dispatch import LazyCommands
+from kvclient.cli.parsing.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.processes.runner import interrupt_on_termination, run_command
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import Event
 from kvclient.model.transaction import Comparison, Delete, Get, Operation
@@ -59,6 +59,7 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
             "auth": "auth user role",
             "bench": "bench",
             "callers": "callers",
+            "cluster": "member finalize-upgrade",
             "editing": "cas edit",
             "environment": "exec",
             "export": "export import",
@@ -67,7 +68,6 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
             "leases": "lock elect lease",
             "listing": "ls",
             "maintenance": "usage compaction alarm hashkv move-leader",
-            "members": "member finalize-upgrade",
         }
     ),
     sections={

@@ -4,9 +4,9 @@ from typing import Final
 
 import click
 
-from kvclient.cli import render
 from kvclient.cli.common import Settings
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.output import render
+from kvclient.cli.parsing.suggestions import SuggestingGroup
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
 _NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # kvstore's ids fit in 31 bits; `_ID` also accepts etcd's 64-bit ids

@@ -10,8 +10,8 @@ from typing import Final
 import click
 
 from kvclient.blocking.client import Client
-from kvclient.cli import render
 from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, ExitCode, Settings, choose_folder, fail, preview
+from kvclient.cli.output import render
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 

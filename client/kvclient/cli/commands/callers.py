@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from kvclient.cli import render
 from kvclient.cli.common import Settings, fail_on_errors
+from kvclient.cli.output import render
 from kvclient.model.results import EndpointCallers
 
 

@@ -7,8 +7,8 @@ There are three ways to run a command:
 - `run_while_held` runs the command under a *holder*: a lock, a leadership or a group membership, which depends on a
   lease. The command is stopped before the lease can expire.
 
-On Linux, `run_while_held` starts two helper processes. `kvclient.cli.supervisor` starts the command's *first process*,
-and tracks all of its descendants. `kvclient.cli.relay` finds out whether the command has already received a signal:
+On Linux, `run_while_held` starts two helper processes. `kvclient.cli.processes.supervisor` starts the command's *first process*,
+and tracks all of its descendants. `kvclient.cli.processes.relay` finds out whether the command has already received a signal:
 
     kv-client --signals--> relay --signals--> supervisor --signals--> command
     kv-client ----------deadlines-----------> supervisor
@@ -29,9 +29,9 @@ import click
 
 from kvclient.api.keep_alive import clock
 from kvclient.blocking.api import LeaseHolder
-from kvclient.cli import relay, supervisor
 from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, print_error, raise_interrupted, signal_of
-from kvclient.cli.supervisor import Event
+from kvclient.cli.processes import relay, supervisor
+from kvclient.cli.processes.supervisor import Event
 
 _GRACE_S: Final = 30.0  # between SIGTERM and SIGKILL while the lease is healthy; Kubernetes has the same default
 
@@ -190,7 +190,7 @@ def run_while_held(
 ) -> int:
     """Run a command, pass signals on to it, and then release `holder`. Stop the command if `holder` may be lost.
 
-    `kvclient.cli.supervisor` says which of the command's processes are waited for, stopped or left running.
+    `kvclient.cli.processes.supervisor` says which of the command's processes are waited for, stopped or left running.
 
     Args:
         on_ending: Called before SIGTERM is passed on, and when the first process ends before the others.

@@ -6,7 +6,6 @@ from typing import Final
 import click
 
 from kvclient.api.history import Moment, parse_moment
-from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
     FOLDER_AS_OPTION,
@@ -19,7 +18,8 @@ from kvclient.cli.common import (
     revision_option,
     run_writes,
 )
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.output import render
+from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded, KvError
 
 # A compaction can make the hashes incomparable, and a busy store at its quota compacts several times a second.

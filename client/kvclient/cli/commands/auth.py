@@ -8,9 +8,9 @@ from functools import partial
 import click
 
 from kvclient.api.auth import ACCESS_TYPES, Access
-from kvclient.cli import render
 from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error, run_writes
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.output import render
+from kvclient.cli.parsing.suggestions import SuggestingGroup
 
 
 def _read_new_password(name: str) -> str:

@@ -4,7 +4,7 @@ from functools import partial
 
 import click
 
-from kvclient.cli import render
+from kvclient.cli.commands.leases import NAME_ARGUMENT, TTL_OPTION
 from kvclient.cli.common import (
     BYTES,
     COMMAND_ARGUMENT,
@@ -12,9 +12,9 @@ from kvclient.cli.common import (
     Settings,
     until_interrupted,
 )
-from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION
-from kvclient.cli.processes import exit_like_command, interrupt_on_termination, run_while_held
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.output import render
+from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, run_while_held
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.cli.parsing.suggestions import SuggestingGroup
 
 
 class SectionedGroup(SuggestingGroup):

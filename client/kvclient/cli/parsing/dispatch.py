@@ -13,7 +13,7 @@ class LazyCommands(UserDict[str, Any]):
     """Maps names to commands. A command's module is imported on first use, which keeps start-up fast.
 
     Args:
-        modules: For each module of this package, the names of its commands, separated by spaces.
+        modules: For each module of `kvclient.cli.commands`, the names of its commands, separated by spaces.
     """
 
     def __init__(self, modules: Mapping[str, str]) -> None:
@@ -26,7 +26,7 @@ class LazyCommands(UserDict[str, Any]):
         entry: click.Command | str = self.data[name]  # a command that click added, or the name of a module
         if isinstance(entry, click.Command):
             return entry
-        module = importlib.import_module(f"kvclient.cli.{entry}")
+        module = importlib.import_module(f"kvclient.cli.commands.{entry}")
         members = vars(module).values()
         return next(member for member in members if isinstance(member, click.Command) and member.name == name)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from kvclient.cli.credentials import CredentialOptions
+from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.model.keys import to_printable
 
 # Keys of click's `Context.meta`, a dictionary that all nested contexts share.

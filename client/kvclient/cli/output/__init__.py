@@ -1,0 +1,1 @@
+"""What `kv-client` prints: results, plans, undo commands and the explanations of errors."""

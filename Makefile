@@ -54,7 +54,7 @@ $(RUNTIME_STAMP): pyproject.toml requirements.lock Makefile
 	    echo "make setup: $$python cannot create environments; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }; \
 	fi
 	@$(INSTALL) .
-	@$(BIN)/python -c 'import kvclient.cli.program, kvstore.cli.server' # caches the bytecode that the commands need
+	@$(BIN)/python -c 'import kvclient.cli.program, kvclient.cli.commands.keys, kvstore.cli.server' # caches the bytecode that the commands need
 	@touch $@
 
 $(STAMP): $(RUNTIME_STAMP)

@@ -1,11 +1,4 @@
-"""The `kv-client` command group, with its key-value, watch and status commands.
-
-The other commands are in the modules that `LazyCommands` names below, which are imported only when needed.
-"""
-
-import sys
-from collections.abc import Iterator
-from typing import BinaryIO
+"""The `kv-client` program: its global options, and the module of each command, which is imported only when needed."""
 
 import click
 from click.core import ParameterSource
@@ -14,42 +7,14 @@ from kvclient import __version__
 from kvclient._connection.context import DEFAULT_TIMEOUT_S
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvclient._connection.retry import validate_timeout
-from kvclient.api.history import Moment
-from kvclient.blocking.api import Watch
 from kvclient.cli.common import (
-    ALL_OPTION,
-    BYTES,
-    COMMAND_ARGUMENT,
-    INT64_MAX,
-    KEEP_ORDER_OPTION,
     OUTPUT_FORMATS,
-    PREFIX_OPTION,
     ErrorHandlingGroup,
-    ExitCode,
     Settings,
-    check_command,
-    check_key,
-    check_prefix,
     checked_by,
-    fail,
-    fail_on_errors,
-    parse_lease_id,
-    parse_ttl,
-    prefix_hint,
-    preview,
-    print_error,
-    revision_option,
-    to_folder,
-    until_interrupted,
 )
-from kvclient.cli.output import denials, render, undo
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 from kvclient.cli.parsing.dispatch import LazyCommands
-from kvclient.cli.parsing.txn_text import TxnSyntaxError, parse_transaction
-from kvclient.cli.processes.runner import interrupt_on_termination, run_command
-from kvclient.model.keys import to_bytes
-from kvclient.model.results import Event
-from kvclient.model.transaction import Comparison, Delete, Get, Operation
 
 
 @click.group(
@@ -59,12 +24,13 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
             "auth": "auth user role",
             "bench": "bench",
             "callers": "callers",
-            "cluster": "member finalize-upgrade",
+            "cluster": "status member finalize-upgrade",
             "editing": "cas edit",
             "environment": "exec",
             "export": "export import",
             "groups": "group",
             "history": "history diff rollback",
+            "keys": "put get del txn watch incr",
             "leases": "lock elect lease",
             "listing": "ls",
             "maintenance": "usage compaction alarm hashkv move-leader",
@@ -156,300 +122,3 @@ def main(
         has_default_endpoints=ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT,
         has_default_timeout=ctx.get_parameter_source("timeout") is ParameterSource.DEFAULT,
     )
-
-
-@main.command()
-@click.argument("key", type=BYTES)
-@click.argument("value", type=BYTES)
-@click.option("--lease", "lease_id", type=parse_lease_id, metavar="ID", help="Attach the key to this lease (hex id).")
-@click.option("--ttl", type=parse_ttl, metavar="S", help="Delete the key after this many seconds.")
-@click.pass_obj
-def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, ttl: int | None) -> None:
-    """Set KEY to VALUE.
-
-    If VALUE is "-", the value is read from standard input. Empty input is refused, because a program that fails
-    leaves just that; for an empty value, pass ''. Without --ttl or --lease, KEY becomes permanent. Prints OK.
-
-    \b
-    Examples:
-      kv-client put greeting hello
-      kv-client put photo - < photo.jpg
-      printf - | kv-client put dash -
-      kv-client put --ttl 60 session/ada here
-    """
-    if lease_id and ttl:
-        raise click.UsageError("--lease and --ttl are mutually exclusive")
-    if value == b"-":
-        value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
-        if not value:
-            raise click.UsageError("standard input is empty, so nothing was written; for an empty value, pass ''")
-    result = settings.connect().put(key, value, lease=lease_id, ttl=ttl)
-    render.print_ok(settings.output, revision=result.revision)
-
-
-@main.command()
-@click.argument("key", type=BYTES)
-@PREFIX_OPTION
-@click.option(
-    "--limit", type=click.IntRange(0, INT64_MAX), default=0, metavar="N", help="Maximum keys; 0 for no limit."
-)
-@revision_option("Revision to read at; 0 for the latest.")
-@click.option("--keys-only", is_flag=True, help="Print keys without their values.")
-@click.option("--raw", is_flag=True, help="Print exactly the bytes of the value, without a newline.")
-@click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
-@click.pass_obj
-def get(
-    settings: Settings,
-    key: bytes,
-    *,
-    prefix: bool,
-    limit: int,
-    rev: Moment,
-    keys_only: bool,
-    raw: bool,
-    serializable: bool,
-) -> None:
-    """Print the value of KEY.
-
-    The value is followed by a newline. Exits with 1 if KEY does not exist. With --prefix, prints keys and values on
-    alternating lines.
-
-    \b
-    Examples:
-      kv-client get greeting
-      kv-client get photo --raw > photo.jpg
-      kv-client get --prefix user/ --limit 10
-      kv-client get --prefix '' --keys-only
-      kv-client get greeting --rev 17
-      kv-client get greeting --rev 2026-12-24T09:00:00Z
-    """
-    check_key(key, prefix=prefix)
-    prints_only_a_value = not prefix and not keys_only and settings.output not in ("json", "table")
-    if raw and not prints_only_a_value:
-        raise click.UsageError("--raw prints one value, so it excludes --prefix, --keys-only, -o json and -o table")
-
-    client = settings.connect()
-    if prefix:
-        result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
-    else:
-        result = client.range(  # unlike get(), returns a RangeResult
-            key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
-        )
-
-    if raw:
-        click.echo(b"".join(kv.value for kv in result), nl=False)
-    else:
-        render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
-    if not prefix and not result.kvs:
-        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{prefix_hint(key)}")
-
-
-@main.command(name="del")
-@click.argument("key", type=BYTES)
-@PREFIX_OPTION
-@ALL_OPTION
-@click.pass_obj
-def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) -> None:
-    """Delete KEY and print the number of deleted keys.
-
-    As in etcd, --prefix app also covers app2/. Since rollback takes app for the folder app/, the command that undoes
-    such a delete is printed on standard error.
-
-    \b
-    Examples:
-      kv-client del greeting
-      kv-client del --prefix user/
-      kv-client del --prefix '' --all
-    """
-    if prefix:
-        check_prefix(key, allows_all=allows_all)
-    result = settings.connect().delete(key, prefix=prefix)
-    render.print_delete(result, settings.output)
-
-    # `rollback --prefix app` would restore only app/, so print the command that restores all deleted keys.
-    if result.deleted and prefix and to_folder(key) != key:
-        command = undo.undo_command(settings, key, [result.revision], prefix=True)
-        print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")
-    hint = "" if prefix else prefix_hint(key)
-    if hint and not result.deleted:
-        print_error(f"key not found: {preview(key)}{hint}")
-
-
-@main.command()
-@click.argument("file", type=click.File("rb"), default="-")
-@ALL_OPTION
-@click.pass_obj
-def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
-    """Run a transaction from FILE or standard input.
-
-    The input has three blocks, each ended by a blank line: the comparisons, the operations to run if all are true, and
-    the operations to run otherwise. Blocks may be empty. Prints SUCCESS or FAILURE, followed by the results of the
-    branch that ran. Exits with 0 in both cases.
-
-    \b
-    Comparisons:  value("K") = "V"    with = != < >; false if K is absent
-                  mod("K") > 3        also version, create, lease; 0 if absent
-    Operations:   put K V
-                  get K               or: get --prefix K
-                  del K               or: del --prefix K
-    Quoting follows shell rules and may span lines.
-    Lines starting with # are comments.
-
-    \b
-    Example: create a key, or read it if it already exists.
-      kv-client txn <<'END'
-      version("lock") = 0
-
-    \b
-      put lock "me"
-
-    \b
-      get lock
-      END
-    """
-    try:
-        parsed = parse_transaction(_read_input(file))
-    except TxnSyntaxError as error:
-        raise click.UsageError(str(error)) from None
-    parts: list[Comparison | Operation] = [*parsed.comparisons, *parsed.success, *parsed.failure]
-    if not parts:
-        raise click.UsageError("the input has no comparison and no operation")
-    for part in parts:
-        if isinstance(part, Delete) and part.prefix:
-            check_prefix(to_bytes(part.key), allows_all=allows_all)
-
-    denials.note_keys((to_bytes(part.key), isinstance(part, Get | Delete) and part.prefix) for part in parts)
-    transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
-    render.print_txn(transaction.commit(), settings.output)
-
-
-@main.command()
-@click.argument("key", type=BYTES)
-@COMMAND_ARGUMENT
-@PREFIX_OPTION
-@revision_option("First revision to report; 0 for new changes only.")
-@click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
-@click.option("--per-revision", is_flag=True, help="Run COMMAND once for all events of a revision.")
-@KEEP_ORDER_OPTION
-@click.pass_obj
-def watch(
-    settings: Settings,
-    key: bytes,
-    command: tuple[bytes, ...],
-    *,
-    prefix: bool,
-    rev: Moment,
-    prev_kv: bool,
-    per_revision: bool,
-    keep_endpoint_order: bool,
-) -> None:
-    """Print changes to KEY until interrupted.
-
-    The watch survives server failures without losing events. Each event is printed as three lines: PUT or DELETE, the
-    key, and the value (empty for DELETE). --prev-kv adds the previous value as a fourth line. JSON output has one
-    object per line.
-
-    If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
-    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, that is reported and the watch goes on.
-    SIGTERM or SIGHUP stops COMMAND too.
-
-    With --per-revision, COMMAND runs once for a whole transaction, import or rollback. It gets KV_EVENT_REVISION, and
-    the events on standard input, as with -o json.
-
-    \b
-    Examples:
-      kv-client watch greeting
-      kv-client watch --prefix app/ --per-revision -- systemctl reload app
-      kv-client -o json watch --prefix config/ --rev 17 --prev-kv
-      kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
-    """
-    check_key(key, prefix=prefix)
-    check_command(command)  # also catches a range end, which etcdctl's watch takes in this position
-    if per_revision and not command:
-        raise click.UsageError("--per-revision needs a COMMAND after --")
-    if not prefix and (hint := prefix_hint(key)):
-        print_error(f"warning: watching only the key {preview(key)}{hint}")
-
-    client = settings.connect(spreads=not keep_endpoint_order)
-    with (
-        until_interrupted(),
-        interrupt_on_termination(),
-        client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events,
-    ):
-        if not command:
-            for event in events:
-                render.print_event(event, settings.output, prev_kv=prev_kv)
-            return
-        for environment, stdin in _command_inputs(events, per_revision=per_revision):
-            exit_code = run_command(command, environment, stdin=stdin)
-            if exit_code:  # keep watching, because the next change may fix the cause
-                revision = environment["KV_EVENT_REVISION"].decode()
-                print_error(f"{preview(command[0])} exited with {exit_code} for revision {revision}; still watching")
-
-
-def _command_inputs(events: Watch, *, per_revision: bool) -> Iterator[tuple[dict[str, bytes], bytes]]:
-    """Yield the variables and the standard input for each run of a watch's command."""
-    lines = []
-    for event in events:
-        if not per_revision:
-            yield _event_environment(event), event.value or b""
-            continue
-        lines.append(render.json_line(render.event_json(event)))
-        if events.revision >= event.revision:  # this was the revision's last event
-            yield {"KV_EVENT_REVISION": b"%d" % event.revision}, b"".join(lines)
-            lines.clear()
-
-
-def _event_environment(event: Event) -> dict[str, bytes]:
-    return {
-        "KV_EVENT": render.event_type(event).encode(),
-        "KV_EVENT_KEY": event.key.replace(b"\0", b"\\x00"),  # environment variables cannot contain NUL
-        "KV_EVENT_REVISION": b"%d" % event.revision,
-    }
-
-
-@main.command()
-@click.argument("key", type=BYTES)
-@click.option(
-    "--by", type=click.IntRange(-INT64_MAX - 1, INT64_MAX), default=1, metavar="N", help="Amount to add; 1 by default."
-)
-@click.option("--ttl", type=parse_ttl, metavar="S", help="If this creates the counter, delete it after S seconds.")
-@click.pass_obj
-def incr(settings: Settings, key: bytes, by: int, ttl: int | None) -> None:
-    """Add to the counter KEY and print its new value.
-
-    A missing key counts as 0. Exits with 3 if the value is not a decimal integer, or would overflow 64 bits.
-
-    \b
-    Examples:
-      kv-client incr visits
-      kv-client incr --by -5 stock/pencils
-      kv-client incr --ttl 60 requests/ada
-    """
-    render.print_number("value", settings.connect().incr(key, by, ttl=ttl), settings.output)
-
-
-@main.command()
-@click.pass_obj
-def status(settings: Settings) -> None:
-    """Print the status of each endpoint.
-
-    Exits with 3 if any endpoint does not respond.
-
-    \b
-    Examples:
-      kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 status
-      kv-client -o json status
-    """
-    statuses = settings.connect().status()
-    render.print_statuses(statuses, settings.output)
-    fail_on_errors(settings.explain(status.error) for status in statuses if status.error is not None)
-
-
-def _read_input(file: BinaryIO | None) -> bytes:
-    if file is None:
-        raise click.UsageError("standard input is closed")
-    try:
-        return file.read()
-    except OSError as error:
-        raise click.UsageError(f"cannot read the input: {error.strerror}") from None

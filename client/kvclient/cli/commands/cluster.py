@@ -1,16 +1,33 @@
-"""The commands `kv-client member` and `kv-client finalize-upgrade`."""
+"""The `kv-client` commands for the cluster itself: status, member and finalize-upgrade."""
 
 from typing import Final
 
 import click
 
-from kvclient.cli.common import Settings
+from kvclient.cli.common import Settings, fail_on_errors
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
 _NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # kvstore's ids fit in 31 bits; `_ID` also accepts etcd's 64-bit ids
 _member_id_argument = click.argument("member_id", type=_ID, metavar="ID")
+
+
+@click.command()
+@click.pass_obj
+def status(settings: Settings) -> None:
+    """Print the status of each endpoint.
+
+    Exits with 3 if any endpoint does not respond.
+
+    \b
+    Examples:
+      kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 status
+      kv-client -o json status
+    """
+    statuses = settings.connect().status()
+    render.print_statuses(statuses, settings.output)
+    fail_on_errors(settings.explain(status.error) for status in statuses if status.error is not None)
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)

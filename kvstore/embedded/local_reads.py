@@ -1,7 +1,8 @@
 """Linearizable gets without a call to the node of an embedded store.
 
-The node publishes a table in shared memory (`kvstore.server.embedding.row_table`), and holds a lock on the table for as long as
-clients may use it. Each key has a *cell* in the table, which holds the id of the key's newest row in `state.db`.
+The node publishes a table in shared memory (`kvstore.server.embedding.row_table`), and holds a lock on the table for as
+long as clients may use it. Each key has a *cell* in the table, which holds the id of the key's newest row in
+`state.db`.
 
 A client caches *entries*. An entry is a key-value *pair*, read from `state.db` or from the node, together with the
 value that the key's cell had before the pair was read. A local read collects the entries of its keys, tests the table's

@@ -3,8 +3,8 @@
 Each call of `kvstore.open` creates an `EmbeddedNode`, which is one *user* of the directory. The users may be in
 different processes. They coordinate only through file locks, which the kernel releases however a process ends:
 
-- Each user holds a shared lock on `owners.lock`, which makes it an *owner* (`kvstore.server.embedding.owners`). The node stops
-  when no owner is left.
+- Each user holds a shared lock on `owners.lock`, which makes it an *owner* (`kvstore.server.embedding.owners`). The
+  node stops when no owner is left.
 - `embedded.toml` says how the node was started. The node inherits the locked file as its standard input, and so keeps
   it locked for as long as it lives. Each user polls that lock to see whether the node is running.
 - `node.lock` gives one user at a time the *turn* to start or replace the node. No user is special.

@@ -4,17 +4,17 @@ from typing import Final
 
 from kvstore.cli import etcd
 from kvstore.server.config import peer_list
-from kvstore.server.startup import bootstrap_or_join as startup
+from kvstore.server.startup import bootstrap_or_join
 from tests.mutants.mutant import Edit, Mutant
 
 _EDITS: Final = {
     "takes a name of all nodes for a list of this one": (
         Edit(peer_list.resolve_peers, "if len(listed) == 1:", "if False:"),
-        Edit(startup.check_may_found, "len(config.peers) > 1", "True"),
+        Edit(bootstrap_or_join.check_may_found, "len(config.peers) > 1", "True"),
         Edit(peer_list._number_addresses, "if not others:", "if False:"),
     ),
     "founds a cluster alone under a name of all nodes": (
-        Edit(startup.check_may_found, "len(config.peers) > 1", "True"),
+        Edit(bootstrap_or_join.check_may_found, "len(config.peers) > 1", "True"),
     ),
     "takes its own address without an id for the whole cluster": (
         Edit(peer_list._number_addresses, "== own and len(listed) > 1", "== own"),
@@ -23,7 +23,11 @@ _EDITS: Final = {
         Edit(peer_list._number_addresses, "node_id in listed and len(listed) > 1", "node_id in listed"),
     ),
     "tells every node without --peers to found a cluster": (
-        Edit(startup.refusal_to_start_empty, '"each node its own --id,', 'f"--id 1 --peers 1={config.listen_peer} '),
+        Edit(
+            bootstrap_or_join.refusal_to_start_empty,
+            '"each node its own --id,',
+            'f"--id 1 --peers 1={config.listen_peer} ',
+        ),
     ),
     "founds a cluster on each member without --initial-cluster": (
         Edit(etcd._InitialCluster._founder_id, "not self._are_members_given", "False"),

@@ -25,7 +25,7 @@ from kvstore.server.config.server_config import Address, ConfigError, ServerConf
 from kvstore.server.node.node import Node
 from kvstore.server.process import serve
 from kvstore.server.server import Server
-from kvstore.server.startup import ports as listening
+from kvstore.server.startup import ports
 from kvstore.state.store import Store
 from kvstore.system.processes import wait_until
 from tests.acceptor_log.helpers import hide_rows
@@ -87,9 +87,9 @@ async def test_stop_releases_nothing_that_a_later_step_needs(
 @pytest.mark.parametrize(
     "step",
     [
-        "startup.Startup.check_cluster",
-        "membership.PeerTransport.listen",
-        "storage.verify_state",
+        "startup.bootstrap_or_join.Startup.check_cluster",
+        "startup.membership.PeerTransport.listen",
+        "startup.storage.verify_state",
         "server.prepare_to_serve",
     ],
 )
@@ -127,7 +127,7 @@ async def test_start_answers_probes_and_can_be_abandoned_at_each_step(
 @pytest.mark.parametrize("flag", ["--listen-client", "--peers"])
 async def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
     # Skip the early check of the ports, so that the error comes from opening the listener itself.
-    monkeypatch.setattr(listening, "check_bind", lambda _address: None)
+    monkeypatch.setattr(ports, "check_bind", lambda _address: None)
     address = config.listen_client if flag == "--listen-client" else config.listen_peer
     server = Server(config)
     with (

@@ -13,7 +13,7 @@ import pytest
 from kvproto.command_pb2 import AuthCommand, Entry, Increment, OpenRetrySession, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
 
-from kvstore.state.auth import access_control as auth
+from kvstore.state.auth import access_control
 from kvstore.state.auth.permissions import KeySet
 from kvstore.state.errors import StateCorrupt, UnknownCommand
 from kvstore.state.restore import prepare_for_restore
@@ -195,7 +195,7 @@ def test_damage_is_detected(damage, row):
 
 
 def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
-    monkeypatch.setattr(auth, "TOKENS_MAX", 3)
+    monkeypatch.setattr(access_control, "TOKENS_MAX", 3)
     store = store_with_auth()
     log_in(store, "bob", b"\xbb")
     for number in range(1, 6):
@@ -207,7 +207,7 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
 
 
 def test_tokens_expire_and_are_evicted_as_a_scan_of_all_would_decide(monkeypatch):
-    monkeypatch.setattr(auth, "TOKENS_MAX", 6)
+    monkeypatch.setattr(access_control, "TOKENS_MAX", 6)
     store = store_with_auth()
     random = Random(0)
     for step in range(200):
@@ -229,7 +229,7 @@ def test_tokens_expire_and_are_evicted_as_a_scan_of_all_would_decide(monkeypatch
 
 def test_users_and_roles_are_bounded(monkeypatch):
     store = store_with_auth()
-    monkeypatch.setattr(auth, "USERS_AND_ROLES_BYTES_MAX", 100)
+    monkeypatch.setattr(access_control, "USERS_AND_ROLES_BYTES_MAX", 100)
     assert "limit" in outcome(store, "root", AuthCommand(role_add={"name": "more"}))
     assert outcome(store, "root", AuthCommand(role_delete={"role": "bob"})) == "ok"
 
@@ -249,7 +249,7 @@ def test_user_without_a_password_does_not_get_one_by_a_change():
 
 def test_quick_check_gives_no_verdict_on_what_takes_long():
     store = store_with_auth()
-    run(store, grant(7), principal=auth.INTERNAL_PRINCIPAL)
+    run(store, grant(7), principal=access_control.INTERNAL_PRINCIPAL)
     alice = store.auth.users["alice"].password_id
     assert store.auth.permits(alice, PutBatch(keys=[b"a/1", b"w/1"], leases=[7, 0])) is True
     assert store.auth.permits(alice, PutBatch(keys=[b"a/1", b"r/1"])) is False

@@ -1,1 +1,1 @@
-"""Authentication for the client API. The replicated users, roles and permissions are in `kvstore.state.auth.access_control`."""
+"""Authentication for the client API. The replicated users, roles and permissions are in `kvstore.state.auth`."""

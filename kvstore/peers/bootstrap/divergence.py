@@ -1,8 +1,8 @@
 """Decides whether a node may keep serving when its history differs from a peer's.
 
 Two nodes have *diverged* if they have applied different values in the same slot. They detect this by comparing
-timelines (`kvstore.state.slots.timeline`), and then reject each other's handshakes. So they never form a quorum together, or
-copy slots or snapshots from each other.
+timelines (`kvstore.state.slots.timeline`), and then reject each other's handshakes. So they never form a quorum
+together, or copy slots or snapshots from each other.
 
 Either side may hold acknowledged writes, so neither is repaired automatically. The side that has a quorum keeps
 serving. The server and the simulator both use this module.

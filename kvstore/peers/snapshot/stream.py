@@ -190,8 +190,8 @@ def _read_frames(
 def _copy_tables(source: sqlite3.Connection) -> bytes:
     """Return the payload of the `tables` frame: the schema and the rows of all tables except the history.
 
-    The records that are local to this node (`kvstore.state.slots.unlogged`) are left out. The newest history row is included,
-    so that the stored counters can be checked against it.
+    The records that are local to this node (`kvstore.state.slots.unlogged`) are left out. The newest history row is
+    included, so that the stored counters can be checked against it.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
     schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY rowid")

@@ -249,9 +249,9 @@ class PeerTransport:
     def on_applied(self) -> None:
         """Compare timelines with the peers again if the slots just applied have started a new run.
 
-        A timeline consists of *runs* of consecutive slots (see `kvstore.state.slots.timeline`), and two timelines can diverge
-        only where a run starts. Call this before any client sees the applied slots. The next frame to each peer carries
-        a fresh handshake, so the peers compare too before they act on this node's next message.
+        A timeline consists of *runs* of consecutive slots (see `kvstore.state.slots.timeline`), and two timelines can
+        diverge only where a run starts. Call this before any client sees the applied slots. The next frame to each peer
+        carries a fresh handshake, so the peers compare too before they act on this node's next message.
         """
         run = self._handshaker.last_run
         if run is not self._compared_run:

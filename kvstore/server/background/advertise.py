@@ -1,6 +1,6 @@
 """Announces that a node is ready, and keeps its name and addresses up to date in the member list.
 
-The node also warns if its peers dial the wrong address or cannot reach it. `background.py` starts the coroutines here
+The node also warns if its peers dial the wrong address or cannot reach it. `tasks.py` starts the coroutines here
 once the node serves clients.
 """
 

@@ -1,7 +1,7 @@
 """Step 2 of `Server.start`: makes a starting node a member of its cluster, and opens its peer port.
 
 A restarted node finds its cluster in its acceptor log. A new node either joins a running cluster, or *bootstraps*
-(founds) a cluster together with its initial peers. `startup.py` makes the network calls for all three cases.
+(founds) a cluster together with its initial peers. `bootstrap_or_join.py` makes the network calls for all three cases.
 """
 
 import asyncio

@@ -202,7 +202,8 @@ def _create_views(connection: sqlite3.Connection) -> None:
         " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
 
-    # A row's time is capped by the next time reset, if any (see `kvstore.state.mvcc.stamps`). A time of 0 is shown as NULL.
+    # A row's time is capped by the next time reset, if any (see `kvstore.state.mvcc.stamps`). A time of 0 is shown as
+    # NULL.
     reset_time_ms = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
     time_ms = f"nullif(min(time_ms, ifnull(({reset_time_ms}), time_ms)), 0)"
     connection.execute(

@@ -1,7 +1,7 @@
 """The pending writes of a transaction's extensions (see `kvstore.state.operations`).
 
-Extensions add their writes to a `WriteSet` while `kvstore.state.transactions.txn` plans the transaction, which may still be
-rejected. The writes reach the key space only when the transaction is executed.
+Extensions add their writes to a `WriteSet` while `kvstore.state.transactions.txn` plans the transaction, which may
+still be rejected. The writes reach the key space only when the transaction is executed.
 """
 
 from collections.abc import Iterable

@@ -20,7 +20,7 @@ import psutil
 import pytest
 from kvclient import Client
 from kvclient.cli.common import ExitCode
-from kvclient.cli.processes import runner as processes
+from kvclient.cli.processes import runner
 
 from kvstore.net.ports import free_base_port
 from tests.client.cli import job, probe
@@ -37,7 +37,8 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a c
 
 def with_grace(grace_s: float) -> list[str]:
     """Return `COMMAND` with another time between SIGTERM and SIGKILL."""
-    return [sys.executable, "-c", f"from kvclient.cli import main, processes; processes._GRACE_S = {grace_s}; main()"]
+    imports = "from kvclient.cli import main; from kvclient.cli.processes import runner"
+    return [sys.executable, "-c", f"{imports}; runner._GRACE_S = {grace_s}; main()"]
 
 
 @pytest.fixture
@@ -401,7 +402,7 @@ def test_command_that_cannot_start_is_a_usage_error(cluster, client, monkeypatch
 
 @pytest.mark.slow
 def test_first_process_is_killed_on_other_systems(cluster, monkeypatch):
-    monkeypatch.setattr(processes, "sys", SimpleNamespace(**vars(sys) | {"platform": "darwin"}))
+    monkeypatch.setattr(runner, "sys", SimpleNamespace(**vars(sys) | {"platform": "darwin"}))
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=cluster.endpoints[0])
     assert cli("lock", "x", "--", "sh", "-c", "exit 7").code == 7
     script = 'trap "exit 8" TERM; kill $PPID; while :; do sleep 0.01; done'

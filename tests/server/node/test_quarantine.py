@@ -29,7 +29,7 @@ from kvstore.net.ports import free_base_port
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.recovery import integrity
 from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
-from kvstore.server.background import tasks as background
+from kvstore.server.background import tasks
 from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.server import Server
 from kvstore.server.startup import storage
@@ -107,7 +107,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
             await server.stop()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(background, "scrub", lambda *_: asyncio.sleep(0))
+        patch.setattr(tasks, "scrub", lambda *_: asyncio.sleep(0))
         asyncio.run(fill())
     return config
 
@@ -115,7 +115,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
 @pytest.fixture
 def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerConfig:
     """Return a copy of the template. The scrub is off, so that only the test's own reads find corruption."""
-    monkeypatch.setattr(background, "scrub", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(tasks, "scrub", lambda *_: asyncio.sleep(0))
     port = free_base_port(nodes=1)
     client, peer = (Address("127.0.0.1", number) for number in (port, port + 1))
     return replace(
@@ -201,7 +201,7 @@ async def test_finding_of_the_scrub_quarantines(config: ServerConfig, monkeypatc
         await until(lambda: is_state_marked_corrupt(config.data_dir))
         assert server.running.node.corruption is finding
 
-    monkeypatch.setattr(background, "scrub", scrub)
+    monkeypatch.setattr(tasks, "scrub", scrub)
     await assert_quarantines(config, report)
 
 
@@ -226,7 +226,7 @@ async def test_a_start_and_its_first_scrub_check_the_pages_once(
     monkeypatch.setattr(integrity, "find_page_error", page_check)
     monkeypatch.setattr(integrity, "_verify_log", log_check)
     monkeypatch.setattr(integrity, "_SCRUB_CPU_SHARE", 1.0)
-    monkeypatch.setattr(background, "scrub", integrity.scrub)
+    monkeypatch.setattr(tasks, "scrub", integrity.scrub)
     if not was_closed_cleanly:
         os.utime(config.data_dir / "state.db", ns=(0, 0))
     async with unstarted_server(config) as (server, _):
@@ -273,9 +273,9 @@ async def test_node_is_live_but_unavailable_until_verified(
 @pytest.mark.parametrize(
     "task",
     [
-        "server.background.scrub",
-        "server.advertise.publish_member",  # adds the node's name and URLs to the member list
-        "server.background.report_low_space",
+        "server.background.tasks.scrub",
+        "server.background.advertise.publish_member",  # adds the node's name and URLs to the member list
+        "server.background.tasks.report_low_space",
         "peers.snapshot.install.SnapshotFetcher.run",
         "net.listener.Listener._accept_loop",
     ],

@@ -4,8 +4,9 @@ Ctrl-C, `kill %1` and systemd signal the command too, and many programs take a s
 cleanup. The system does not tell a process who else got a signal. So this script runs in the same process group, with
 all signals blocked: a signal that is pending here was sent to the whole group.
 
-`kvclient.cli.processes.runner` writes the number of each signal that it gets to this script's stdin, as one byte. The script
-adds a byte with the answer, and writes both to stdout, where `kvclient.cli.processes.supervisor` reads a `SIGNAL` message.
+`kvclient.cli.processes.runner` writes the number of each signal that it gets to this script's stdin, as one byte. The
+script adds a byte with the answer, and writes both to stdout, where `kvclient.cli.processes.supervisor` reads a
+`SIGNAL` message.
 """
 
 import os

@@ -7,8 +7,9 @@ There are three ways to run a command:
 - `run_while_held` runs the command under a *holder*: a lock, a leadership or a group membership, which depends on a
   lease. The command is stopped before the lease can expire.
 
-On Linux, `run_while_held` starts two helper processes. `kvclient.cli.processes.supervisor` starts the command's *first process*,
-and tracks all of its descendants. `kvclient.cli.processes.relay` finds out whether the command has already received a signal:
+On Linux, `run_while_held` starts two helper processes. `kvclient.cli.processes.supervisor` starts the command's *first
+process*, and tracks all of its descendants. `kvclient.cli.processes.relay` finds out whether the command has already
+received a signal:
 
     kv-client --signals--> relay --signals--> supervisor --signals--> command
     kv-client ----------deadlines-----------> supervisor

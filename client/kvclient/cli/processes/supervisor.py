@@ -1,7 +1,7 @@
 """A process between `kv-client` and the user's command, which tracks all of the command's processes. Linux only.
 
-`kvclient.cli.processes.runner` starts the supervisor for a command that needs a lease, as in `kv-client lock NAME -- CMD`.
-The supervisor is a separate process so that it can stop the command even if `kv-client` is suspended or killed.
+`kvclient.cli.processes.runner` starts the supervisor for a command that needs a lease, as in `kv-client lock NAME --
+CMD`. The supervisor is a separate process so that it can stop the command even if `kv-client` is suspended or killed.
 
 Terms:
 

@@ -1,7 +1,8 @@
 """The `kv-client` command line.
 
 `program` defines the global options, and finds each command in `commands`. `common` has the settings and the error
-handling that all commands share. `files` and `formats` read and write the files of `import` and `export`.
+handling that all commands share, and `denials` and `diagnosis` explain failures. `files` and `formats` read and write
+the files of `import` and `export`.
 """
 
 import gc

@@ -16,7 +16,7 @@ import click
 from kvclient._connection.endpoints import parse_endpoints, split_urls, url_scheme
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
-from kvclient.cli.output import denials, diagnosis
+from kvclient.cli import denials, diagnosis
 from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.cli.parsing.dispatch import move_global_options_first
 from kvclient.cli.parsing.sections import SectionedGroup

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kvclient import Compare, Delete, Get, Put
-from kvclient.cli.parsing.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
 
 
 def parse(text: bytes):

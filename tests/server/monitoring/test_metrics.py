@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 from kvclient import AsyncClient, Client, Compare, Delete, KvError, Put
-from kvclient.cli.output.diagnosis import is_listening
+from kvclient.cli.diagnosis import is_listening
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import free_base_port

@@ -9,8 +9,8 @@ from typing import Final
 import click
 
 from kvclient.blocking.client import Client
+from kvclient.cli import denials
 from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, preview, print_error, to_folder
-from kvclient.cli.output import denials
 from kvclient.cli.processes.runner import replace_process
 from kvclient.model.results import KeyValue
 

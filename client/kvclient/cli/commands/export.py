@@ -23,7 +23,7 @@ import click
 from kvclient.api.history import Moment
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
-from kvclient.cli import files, formats
+from kvclient.cli import denials, files, formats
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -39,7 +39,7 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.formats.pitfalls import warn_of_blank_overrides, warn_of_losses
 from kvclient.cli.formats.tree import Table
-from kvclient.cli.output import denials, plans, render, undo
+from kvclient.cli.output import plans, render, undo
 from kvclient.cli.processes.runner import interrupt_on_termination
 from kvclient.errors import KvError, PartlyApplied
 from kvclient.model.results import KeyValue

@@ -11,6 +11,7 @@ import click
 from kvclient.api.history import Moment, format_time, parse_moment
 from kvclient.api.plan import Plan
 from kvclient.blocking.client import Client
+from kvclient.cli import denials
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -25,7 +26,7 @@ from kvclient.cli.common import (
     print_error,
     to_folder,
 )
-from kvclient.cli.output import denials, plans, render, undo
+from kvclient.cli.output import plans, render, undo
 from kvclient.errors import Compacted, NotFound
 from kvclient.model.keys import to_printable
 

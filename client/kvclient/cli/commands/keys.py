@@ -8,6 +8,8 @@ import click
 
 from kvclient.api.history import Moment
 from kvclient.blocking.api import Watch
+from kvclient.cli import denials
+from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.cli.common import (
     ALL_OPTION,
     BYTES,
@@ -30,8 +32,7 @@ from kvclient.cli.common import (
     to_folder,
     until_interrupted,
 )
-from kvclient.cli.output import denials, render, undo
-from kvclient.cli.parsing.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.output import render, undo
 from kvclient.cli.processes.runner import interrupt_on_termination, run_command
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import Event

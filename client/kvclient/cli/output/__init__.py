@@ -1,1 +1,1 @@
-"""What `kv-client` prints: results, plans, undo commands and the explanations of errors."""
+"""What `kv-client` prints: results, plans and undo commands."""

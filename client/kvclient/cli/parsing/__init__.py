@@ -1,1 +1,1 @@
-"""Reads what the user typed: the command, its credentials and the text of a transaction."""
+"""Reads the command line: finds the command and the credentials, and helps with a wrong command."""

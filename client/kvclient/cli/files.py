@@ -14,11 +14,13 @@ from typing import IO, Final
 import click
 
 from kvclient.cli.common import ExitCode, fail
+from kvclient.cli.processes.runner import postpone_termination
 
 _SPOOL_MEMORY_BYTES: Final = 16 << 20  # a larger copy of a pipe goes to disk
 _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
 # The extended attributes that decide who may use a file.
-_ACCESS_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl", "security.selinux")
+_ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
+_ACCESS_ATTRIBUTES: Final = (*_ACL_ATTRIBUTES, "security.selinux")
 
 
 @contextmanager
@@ -58,7 +60,7 @@ def _is_stream(path: str) -> bool:
 def open_output(path: str) -> Iterator[IO[bytes]]:
     """Open `path` for writing. A regular file is replaced only if the block succeeds; a stream is written directly.
 
-    Only its owner can read a new file. An existing file keeps its owner, group, mode and ACL.
+    Only its owner can read a new file. No other user gains or loses access to an existing file.
     """
     if path in _STANDARD_OUTPUT:
         yield click.open_file("-", "wb")
@@ -106,10 +108,17 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
 if sys.platform == "linux":
 
     def _copy_permissions(path: Path, descriptor: int) -> bool:
-        """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked."""
+        """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
+
+        If `path` cannot be overwritten instead, an owner and a group that make no difference need not be kept.
+        """
         status = path.stat()
         try:
             os.fchown(descriptor, status.st_uid, status.st_gid)
+        except OSError:
+            if os.access(path, os.W_OK) or not _may_change_hands(path):
+                return False
+        try:
             for name in _ACCESS_ATTRIBUTES:
                 value = _read_attribute(path, name)
                 if value == _read_attribute(descriptor, name):
@@ -123,6 +132,13 @@ if sys.platform == "linux":
         except OSError:
             return False
         return True
+
+    def _may_change_hands(path: Path) -> bool:
+        """Return whether all other users would keep their access if `path` were ours, as with `root:root 0644`."""
+        status = path.stat()
+        treats_group_as_others = (status.st_mode & stat.S_IRWXG) >> 3 == status.st_mode & stat.S_IRWXO
+        has_acl = any(_read_attribute(path, name) for name in _ACL_ATTRIBUTES)
+        return status.st_uid in (0, os.geteuid()) and treats_group_as_others and not has_acl
 
     def _read_attribute(file: Path | int, name: str) -> bytes | None:
         try:
@@ -161,10 +177,10 @@ def _overwrite(source: Path, path: Path) -> None:
     """Copy `source` into the existing file `path`.
 
     The bytes beyond the old size are appended first. If the disk is full, that step fails before any of the old
-    contents have been overwritten.
+    contents have been overwritten. An interruption waits, because it would leave a mixture of both files.
     """
     old_size = path.stat().st_size
-    with source.open("rb") as contents, path.open("r+b") as output:
+    with postpone_termination(), source.open("rb") as contents, path.open("r+b") as output:
         contents.seek(old_size)
         try:
             with path.open("ab") as tail:

@@ -1,13 +1,17 @@
 """An export onto an existing file changes nobody's access to it, with real users, groups and ACLs."""
 
 import os
+import signal
+import stat
 import subprocess
 import sys
 import tempfile
-from itertools import product
+from itertools import count, product
 from pathlib import Path
 
 import pytest
+from kvclient.cli.common import Interrupted, raise_interrupted
+from kvclient.cli.files import open_output
 
 from tests.waiting import WAIT_S
 
@@ -84,3 +88,47 @@ def test_file_that_a_stranger_planted_in_a_public_directory_is_refused(directory
     os.chown(path, STRANGER, STRANGER)
     assert path.name in write_as(EXPORTER, [path])
     assert not path.read_text()
+
+
+def test_read_only_file_changes_hands_only_if_nobody_else_notices(directory):
+    os.chown(directory, EXPORTER, USERS)
+    files = {}
+    for owner, mode, has_acl in product([0, APP, EXPORTER], [0o444, 0o440, 0o404, 0o400], [False, True]):
+        path = directory / f"{owner}-{mode:o}-{has_acl}"
+        path.write_text("old")
+        os.chown(path, owner, STRANGER)
+        if has_acl:
+            subprocess.run(["setfacl", "-m", f"u:{APP}:r,g::-", path], check=True)
+        path.chmod(mode)
+        files[path] = mode, owner != APP and mode in (0o444, 0o400) and not has_acl
+
+    write_as(EXPORTER, files)
+
+    for path, (mode, is_allowed) in files.items():
+        assert path.read_text() == ("new and longer" if is_allowed else "old"), path
+        assert stat.S_IMODE(path.stat().st_mode) == mode
+
+
+@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
+@pytest.mark.parametrize("new", [b"new", b"NEW VALUE", b"new and longer"])
+def test_signals_at_any_byte_of_an_overwrite_leave_a_whole_file(tmp_path, monkeypatch, signal_number, new):
+    path = tmp_path / "keys.jsonl"
+
+    def copy_with_signals(source, target):
+        while byte := source.read(1):
+            target.write(byte)
+            if next(positions) >= first_signal:
+                signal.raise_signal(signal_number)
+
+    monkeypatch.setattr("os.access", lambda name, _mode: name == path)  # the directory is read-only
+    monkeypatch.setattr("shutil.copyfileobj", copy_with_signals)
+    previous_handler = signal.signal(signal_number, raise_interrupted)
+    try:
+        for first_signal in range(len(new)):
+            positions = count()
+            path.write_bytes(b"old value")
+            with pytest.raises(Interrupted), open_output(str(path)) as output:
+                output.write(new)
+            assert path.read_bytes() in (b"old value", new), first_signal
+    finally:
+        signal.signal(signal_number, previous_handler)

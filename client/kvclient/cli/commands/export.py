@@ -82,9 +82,9 @@ def export(
 ) -> None:
     """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
-    Reads at a single revision and writes to FILE or standard output. FILE is replaced only by a complete export. Only
-    its owner can read a new one, and an existing one keeps its owner, group, mode and ACL. If there are no keys, an
-    existing FILE stays, and the exit code is 1.
+    Reads at a single revision and writes to FILE or standard output. FILE is not touched until all keys have been read.
+    Only its owner can read a new one, and no other user gains or loses access to an existing one. If there are no keys,
+    an existing FILE stays, and the exit code is 1.
 
     In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
     is impossible, or FILE is malformed, it is left as it is and the exit code is 3.

@@ -22,6 +22,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, NoReturn
@@ -143,6 +144,18 @@ def interrupt_on_termination() -> Iterator[None]:
     """Raise `Interrupted` on SIGTERM and SIGHUP within the block, so that commands are stopped and locks released."""
     with _signal_handler(_unless_ignored(_TERMINATIONS), raise_interrupted):
         yield
+
+
+@contextmanager
+def postpone_termination() -> Iterator[None]:
+    """Let SIGTERM, SIGHUP and Ctrl-C take effect only after the block. Only the main thread can do so."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    postponed = _unless_ignored(_TERMINATIONS | _KEYSTROKES) if is_main_thread else []
+    received: list[int] = []
+    with _signal_handler(postponed, lambda number, _frame: received.append(number)):
+        yield
+    if received:
+        signal.raise_signal(received[0])
 
 
 class _StopSchedule:
